@@ -97,8 +97,8 @@ fn report_result(result: anyhow::Result<()>) -> ExitCode {
     }
 }
 
-/// Runs the agent. An invalid configuration exits with 2, unless systemd has passed listeners. The
-/// agent then runs anyway, and only forwards requests; see `app::pass_through`.
+/// Runs the agent. An invalid configuration exits with 2. But if systemd has passed listeners, the
+/// agent runs in pass-through mode instead; see `app::pass_through`.
 fn run_agent(args: &cli::AgentArgs) -> ExitCode {
     // This takes the listeners that systemd has passed (socket activation). It removes environment
     // variables, so it must happen before any thread starts.
@@ -145,9 +145,9 @@ fn run_self_reporting(work: impl Future<Output = ExitCode>) -> ExitCode {
 }
 
 /// The number of CPU cores per Tokio worker thread. There are fewer workers than cores, because the
-/// cores are mainly for the node's own workloads, and passing work between threads is costly. With
-/// 16 agents on two cores, a pull takes 93,000 context switches if each agent has two workers, and
-/// 74,000 if each has one.
+/// cores are mainly for the node's own workloads, and passing work between threads is costly. As a
+/// measure of that cost: with 16 agents on two cores, a pull takes 93,000 context switches if each
+/// agent has two workers, and 74,000 if each has one.
 const CORES_PER_WORKER: usize = 2;
 
 /// The fewest worker threads, unless the machine has fewer cores than this. One worker can then

@@ -33,8 +33,8 @@ use crate::preheat::Preheats;
 const PAGES_MAX: usize = 8;
 
 /// Whether the agent is ready: each discovery source has answered once, and the agent has learnt
-/// who the members are. The agent waits at most a few seconds for each of the two, and without the
-/// cluster's secret not at all.
+/// who the members are. The agent waits at most a few seconds for each of these two conditions. An
+/// agent without the cluster's secret has no cluster to wait for, and is ready at once.
 #[derive(Clone, Debug, Default)]
 pub struct Readiness(CancellationToken);
 
@@ -92,8 +92,9 @@ pub struct AdminState {
     /// The faults in the container runtime's configuration.
     pub runtime_problems: RuntimeProblems,
     /// Whether the runtime is expected to have images that it has not pulled, because they were
-    /// loaded from a file or built on this node. It is set if `cache.runtime_socket` is configured,
-    /// because the agent then lists such images too.
+    /// loaded from a file or built on this node. Such an image looks like one that was pulled
+    /// without the agent, so the health check for those pulls is then more lenient. This is set if
+    /// `cache.runtime_socket` is configured, because that setting lets the agent find such images.
     pub expects_unpulled_images: bool,
     /// The size thresholds. They decide whether a blob that is larger than the cache can still be
     /// shared, in parts.

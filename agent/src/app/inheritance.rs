@@ -1,5 +1,6 @@
 //! The listening sockets and the other state that an agent passes to its successor, the agent that
-//! replaces it in a reload or a hot restart.
+//! replaces it. In a hot restart, the successor is another process. In a reload, it is a new agent
+//! in the same process.
 
 use std::fs::DirBuilder;
 use std::io;
@@ -114,8 +115,8 @@ impl Inheritance {
         } else {
             vec![config.peer.listen, config.gossip.listen]
         };
-        // The running agent still has its ports, so they are passed as the addresses that
-        // `check_ports_bindable` skips. That function binds all other addresses as a test.
+        // `check_ports_bindable` binds each configured address as a test, except those in its
+        // argument. The argument has the addresses whose ports the running agent still occupies.
         let addresses = wanted.iter().chain(&member_addresses).copied();
         config.check_ports_bindable(&Vec::from_iter(
             addresses.filter(|address| self.is_used_by_running_agent(address.port())),

@@ -31,7 +31,8 @@ const ADMIN_TAKEOVER_DURATION: Duration = Duration::from_secs(15);
 /// What an agent keeps after it has been replaced, so that it can start again.
 pub(super) struct Standby {
     pub(super) setup: AgentSetup,
-    /// The listening sockets. Clients wait in their backlog while neither agent accepts them.
+    /// The listening sockets. While neither the standby nor its successor accepts connections,
+    /// clients wait in the sockets' backlogs.
     listeners: Vec<(ListenerInfo, Arc<TcpListener>)>,
     /// The key that keeps the sealed URLs and tokens of clients valid from one agent to the next
     /// (see [`Inheritance`]).
@@ -76,8 +77,9 @@ impl Standby {
             member_ports: Vec::new(),
             cache_dir: self.setup.config.cache.dir.clone(),
         };
-        // This opens the listeners that `new` has closed at once, even if the cache is still
-        // locked. If that fails, `start_with_retries` tries to open them again.
+        // `Self::new` may have closed some listeners. They are bound again now, so that their
+        // clients can connect even if the start has to wait for the cache's lock. If binding fails,
+        // `start_with_retries` retries it.
         let inheritance = inheritance
             .with_listeners_for(&self.setup.config)
             .unwrap_or(inheritance);
@@ -88,9 +90,10 @@ impl Standby {
 
     /// Serves the admin port while the successor does not. Never returns.
     ///
-    /// The kubelet's probes for both the old and the new pod go to that port. The standby's
-    /// responses make the old pod's probes succeed and the new pod's startup probe fail, so the
-    /// kubelet restarts only the successor.
+    /// The kubelet's probes for both the old and the new pod go to that port. The standby responds
+    /// to the old pod's probes with success. It fails the new pod's startup probe
+    /// (`/livez?started`), as does any agent that has stopped accepting clients. So the kubelet
+    /// restarts only the successor.
     async fn answer_for_hung_successor(&self) {
         let address = self.setup.config.admin.listen;
         let mut listeners = self.listeners.iter();

@@ -28,13 +28,14 @@ use super::status::NodeUnpack;
 /// image has no such plan.
 pub(super) type ImagePlans = Result<Vec<UnpackPlan>, PlanError>;
 
-/// A lock for each node, which is held while that node unpacks. A node so gets one image at a time,
-/// and a slow node holds up no other. `None` stands for this node.
+/// A lock for each node, which is held while that node unpacks. Each node therefore gets one image
+/// at a time, and a slow node holds up no other. `None` stands for this node.
 pub(super) type UnpackLocksByNode = Mutex<BTreeMap<Option<NodeId>, Arc<tokio::sync::Mutex<()>>>>;
 
 /// Makes a plan for each of an image's `manifests` that can be unpacked. `fetched_tasks` are the
-/// tasks that the preheat has fetched with its own credentials, each with its length in bytes. Only
-/// they can become layers. The outer error means that an image's config blob could not be read.
+/// tasks that the preheat has fetched with its own credentials, each with its length in bytes. A
+/// manifest with a layer that is not among these tasks gets no plan. The outer error means that an
+/// image's config blob could not be read.
 pub(super) async fn plan(
     client: &PreheatClient,
     name: &ImageName,
@@ -49,7 +50,8 @@ pub(super) async fn plan(
     let mut plans = Vec::new();
     let mut first_error = None;
     for manifest in manifests {
-        // An index, or a manifest that is no container image, has nothing to unpack.
+        // An image index, or a manifest that does not describe a container image, has nothing to
+        // unpack.
         let config = UnpackPlan::config_digest_and_length(manifest).ok();
         let Some(config_url) =
             config.and_then(|(digest, _)| sibling_url(manifest_url, Resource::Blob(digest)))
@@ -75,7 +77,7 @@ pub(super) async fn plan(
     })
 }
 
-/// Returns this node, as `None`, followed by `members`. It also lists them in `progress` as
+/// Returns this node, as `None`, followed by `members`. Also lists all these nodes in `progress` as
 /// waiting.
 pub(super) async fn list_nodes_as_waiting(
     names: Option<&MemberNames>,

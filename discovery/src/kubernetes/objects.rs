@@ -1,5 +1,6 @@
-//! The bootstrap addresses that a set of Kubernetes objects list. The objects change one at a time.
-//! This module does no I/O and ignores the objects' kind.
+//! The bootstrap addresses found in a set of Kubernetes objects, of the kind `EndpointSlice` or
+//! `Node`. The caller reports each change of an object. This module does no I/O, and treats both
+//! kinds of object alike.
 //!
 //! A *bootstrap address*, or *seed* in this crate, is one that an agent contacts to join the
 //! cluster.
@@ -18,8 +19,8 @@ pub(super) struct AddressesByObject(BTreeMap<String, BTreeSet<SocketAddr>>);
 
 impl AddressesByObject {
     /// Replaces an object's addresses with `seeds`, which is empty for a deleted object. Returns
-    /// whether `seeds` differs from what was stored. An object that would exceed `ADDRESSES_MAX`
-    /// loses all its addresses.
+    /// whether `seeds` differs from what was stored. If `seeds` would take the total above
+    /// `ADDRESSES_MAX`, the object is left without any addresses.
     pub(super) fn set(&mut self, name: String, seeds: BTreeSet<SocketAddr>) -> bool {
         let before = self.0.remove(&name).unwrap_or_default();
         let changed = before != seeds;
@@ -60,7 +61,7 @@ mod tests {
         assert_eq!(
             objects.address_count(),
             ADDRESSES_MAX,
-            "no room for the second"
+            "there is no room for the address of object b"
         );
         // An object's old addresses do not count against its new ones.
         assert!(objects.set("a".into(), shifted.clone()) && !objects.set("a".into(), shifted));

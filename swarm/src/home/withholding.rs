@@ -10,7 +10,8 @@ use crate::times;
 
 impl Swarm {
     /// Blames the fetcher that withholds the piece that a client of `requester` is waiting for.
-    /// Without this, the home would keep naming that fetcher and never lease the piece again.
+    /// Without this, the home would keep naming that fetcher as the piece's holder, and never lease
+    /// the piece again.
     ///
     /// One complaint is filed in the name of `requester`, and one in the name of this home. Two are
     /// enough: the fetcher is no longer named as a holder, and pieces that only it holds are leased
@@ -33,8 +34,9 @@ impl Swarm {
         };
         // A member that had registered before the fetch has been able to get the piece since the
         // fetch, so its wait counts from then. For a member that has registered later, the wait
-        // counts from its first call that lists the piece as lacking, at `overdue_since`. By that
-        // time its reader has already waited for the duration `SILENCE`, which counts too.
+        // counts from its first call that lists the piece as lacking, at `overdue_since`. A piece
+        // normally becomes urgent only after a reader has waited `times::SILENCE` for it, so that
+        // time is added to the wait.
         let timeout = self.withhold_timeout();
         let has_waited = self.had_registered_by(requester, fetched_at)
             || now + times::SILENCE >= overdue_since + timeout;

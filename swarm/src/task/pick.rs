@@ -5,8 +5,9 @@
 //!    have, from the sender's *stripe*, which is its share of the pieces (see the module
 //!    `stripes`). Otherwise several holders would send the same pieces.
 //! 2. The blob's first piece, if a reader is waiting for it. No client can start without it.
-//! 3. The piece that the sender suggests because no other member has it. Otherwise the sender's
-//!    uplink would carry pieces that other members could send, while that piece waits.
+//! 3. The piece that the sender suggests with its turn, if no other neighbour offers it. Otherwise
+//!    the sender's uplink would carry pieces that other members could send, and delay the piece
+//!    that only this sender can supply.
 //! 4. A piece that a reader has been waiting for, so that clients can stream.
 //! 5. The rarest piece, so that neighbours have something to exchange. Ties are broken at random,
 //!    or in reading order if all neighbours have the piece.
@@ -15,9 +16,9 @@
 //! scattered pull takes the piece that a reader waits for, or else the lowest one.
 //!
 //! Every neighbour with a wanted piece is asked for a turn. A *download slot* is a place among the
-//! node's concurrent downloads. After a turn finds no free slot, only two neighbours are asked for
-//! each slot that frees up. The piece is chosen only when the turn arrives, so no piece waits for a
-//! busy neighbour while another could serve it.
+//! node's concurrent downloads. If a turn arrives while no slot is free, the pull declines it, and
+//! then asks only two neighbours each time a slot frees up. The piece is chosen only when the turn
+//! arrives, so no piece waits for a busy neighbour while another could serve it.
 
 use std::borrow::Cow;
 use std::time::{Duration, Instant};
@@ -35,14 +36,15 @@ use crate::batch;
 /// is likely to give a turn soon.
 const TURN_REQUESTS_PER_SLOT: usize = 2;
 
-/// The task-wide state of turn requests.
+/// The state of a pull's turn requests that is not specific to one neighbour.
 #[derive(Debug, Default)]
 pub(super) struct TurnRequests {
     /// Whether requests are suspended for lack of a download slot.
     pub(super) is_waiting_for_slot: bool,
     /// The number of turn requests that have failed since the last `Downloader::advance`, which
-    /// acts on the task's state after an event. A task that waits for a slot asks that many other
-    /// peers instead. Otherwise the free slots for which it made those requests would stay unused.
+    /// acts on the pull's state after an event. A pull that waits for a slot replaces each failed
+    /// request with a request to another peer. Otherwise the free slots for which it made those
+    /// requests would stay unused.
     pub(super) failed_since_advance: usize,
 }
 
@@ -51,11 +53,12 @@ impl Downloader {
     /// caller reports the download's result with [`Self::handle_pieces`] or
     /// [`Self::handle_batch_failed`].
     ///
-    /// `has_slot` is whether [`crate::download_slots`] has a free slot. If it has none, the task
+    /// `has_slot` is whether [`crate::download_slots`] has a free slot. If it has none, the pull
     /// requests no further turns until [`Self::handle_free_download_slot`], except in place of
     /// requests that fail. `suggested` is the piece that the peer suggests, which other members may
-    /// have too. The caller must first execute all pending actions, since one of them may cancel an
-    /// earlier request for the piece that is returned.
+    /// have too. The caller must first execute all pending actions. One of them may cancel an
+    /// earlier request for the returned piece, and would cancel the new request if it were executed
+    /// later.
     #[must_use]
     pub fn handle_turn(
         &mut self,
@@ -129,13 +132,13 @@ impl Downloader {
         batch::allowed_piece_count(&self.geometry, count.max(count_min))
     }
 
-    /// Whether the task is waiting for [`Self::handle_free_download_slot`].
+    /// Whether the pull is waiting for [`Self::handle_free_download_slot`].
     #[must_use]
     pub fn is_waiting_for_slot(&self) -> bool {
         self.turn_requests.is_waiting_for_slot
     }
 
-    /// Handles a free download slot and returns whether the task requested a turn for it. If it did
+    /// Handles a free download slot and returns whether the pull requested a turn for it. If it did
     /// not, the caller gives the slot to the next waiting pull.
     pub fn handle_free_download_slot(&mut self, now: Instant) -> bool {
         self.is_waiting_for_slot() && self.request_turns_by_priority(TURN_REQUESTS_PER_SLOT, now)
@@ -192,8 +195,8 @@ impl Downloader {
             }
         }
         for (peer, piece, is_silent) in overdue {
-            // With `None`, the peer is only backed off briefly, like a busy one. `Unreachable` also
-            // stands for a peer that responds but has timed out.
+            // With `None`, the peer is not blamed, and only gets a short backoff, like a busy peer.
+            // `Unreachable` also stands for a peer that responds but has timed out.
             let error_kind = if !self.may_judge_silence(now) {
                 None
             } else if is_silent {
@@ -237,8 +240,8 @@ impl Downloader {
         }
     }
 
-    /// Requests a turn from every peer with a wanted piece, unless the task is waiting for a
-    /// download slot. A waiting task only replaces the requests that have failed.
+    /// Requests a turn from every peer with a wanted piece, unless the pull is waiting for a
+    /// download slot. A waiting pull only replaces the requests that have failed.
     pub(super) fn request_due_turns(&mut self, now: Instant) {
         let failed_count = std::mem::take(&mut self.turn_requests.failed_since_advance);
         if self.is_complete() {
@@ -258,7 +261,7 @@ impl Downloader {
     }
 
     /// Requests turns from up to `peer_count_max` neighbours, and returns whether it has asked any.
-    /// The task keeps waiting for slots while further neighbours remain to be asked.
+    /// The pull keeps waiting for slots while further neighbours remain to be asked.
     fn request_turns_by_priority(&mut self, peer_count_max: usize, now: Instant) -> bool {
         let mut eligible_peers = self.peers_by_priority(now);
         self.turn_requests.is_waiting_for_slot = eligible_peers.len() > peer_count_max;
@@ -396,8 +399,8 @@ impl Downloader {
         let wanted = self.pieces_to_request().into_owned();
         if self.is_scattered {
             // The readers want many short ranges, so the pieces are small, and are worth a turn
-            // only as a batch. Taking the lowest piece lets the batch cover the rest of that
-            // piece's range.
+            // only as a batch. A batch extends upwards from its first piece, so taking the lowest
+            // piece lets the batch cover the rest of the short range that this piece is in.
             let awaited = self.first_awaited_piece(peer, &wanted, Duration::ZERO, now);
             return awaited.or_else(|| self.neighbours.get(&peer)?.offered_among(&wanted).next());
         }
@@ -413,8 +416,8 @@ impl Downloader {
                 && self.pieces.offer_count(*piece) == 1
         };
         let suggested = suggested.filter(is_wanted_and_only_at_peer);
-        // The suggestion beats a reader's piece, except for the blob's first piece. No client can
-        // start without that piece.
+        // The suggested piece comes before a piece that a reader waits for, unless the reader waits
+        // for the blob's first piece, without which no client can start.
         let awaited = self
             .first_awaited_piece(peer, &wanted, self.tuning.reader_priority_delay, now)
             .filter(|piece| suggested.is_none() || piece.0 == 0);
@@ -508,8 +511,8 @@ impl Downloader {
             if best.is_some_and(|(best_offer_count, ..)| offer_count > best_offer_count) {
                 continue;
             }
-            // No neighbour needs a piece that all of them have, so take such pieces in reading
-            // order.
+            // If all neighbours have a piece, none of them needs it from this node. Such pieces are
+            // taken in reading order: from `read_position` on, then the earlier ones.
             let rank = if offer_count >= session_count {
                 piece.0.wrapping_sub(read_position)
             } else {

@@ -71,9 +71,9 @@ pub struct HoldEntry {
     /// How often the upstream is asked for a new revision.
     pub refresh_interval: Duration,
     /// How long an old revision of the folder stays if no pod is known to have it mounted. With
-    /// `None`, it stays until the node reboots, or for 2 minutes if the agent can see that it is
-    /// unused. The agent can see that if the entry has `namespaces`, and the setting
-    /// `cache.mount_table` shows the agent the mounts of their volume claims.
+    /// `None`, the time depends on whether the agent can see which revisions are mounted. It can if
+    /// the entry has `namespaces` and `cache.mount_table` is set, and an unmounted revision then
+    /// stays for 2 minutes. Otherwise an old revision stays until the node reboots.
     pub keep_old: Option<Duration>,
 }
 

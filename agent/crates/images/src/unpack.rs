@@ -1,8 +1,8 @@
 //! Unpacks images into containerd's snapshots before containerd pulls them (`docs/unpack.md`).
 //!
-//! Such a pull skips each layer whose snapshot exists. The agent does not register the image with
-//! containerd, so the pull still needs the registry's manifest, and with it the pod's own
-//! credentials.
+//! When containerd later pulls the image, it skips each layer whose snapshot exists. The agent does
+//! not register the image with containerd. So containerd still has to get the manifest from the
+//! registry, for which the pod needs credentials of its own.
 //!
 //! This module decides whether a node unpacks, `job` does the work, and `rollout` starts a job for
 //! the new image of a rolling update. `space` watches containerd's disks. `leases` manages the
@@ -33,9 +33,9 @@ use crate::containerd::{RuntimeClient, SNAPSHOTTER};
 use crate::image::ImageName;
 use crate::plan::{UnpackPlan, UnpackState};
 
-/// The limit on a node's running and queued *orders*, each of which is a request to unpack one
-/// image. Further ones are skipped.
-const ORDERS_MAX: usize = 16;
+/// The limit on a node's running and queued *jobs*, each of which unpacks one image. Further images
+/// are skipped.
+const JOBS_MAX: usize = 16;
 
 /// The timeout for one image, including its waits for other images and for containerd's pulls.
 const JOB_TIMEOUT: Duration = Duration::from_secs(3600);
@@ -71,7 +71,7 @@ impl Unpacker {
             config: config.unpack,
             socket_and_blobs_dir: if config.unpack.enabled { paths } else { None },
             pulls,
-            job_permits: Semaphore::new(ORDERS_MAX),
+            job_permits: Semaphore::new(JOBS_MAX),
             job_lock: Mutex::default(),
         }
     }
@@ -119,7 +119,7 @@ impl Unpacker {
             Err(error) => return UnpackState::Skipped(error.to_string()),
         };
         let Ok(_permit) = self.job_permits.try_acquire() else {
-            return UnpackState::Skipped(format!("{ORDERS_MAX} images are waiting already"));
+            return UnpackState::Skipped(format!("{JOBS_MAX} images are waiting already"));
         };
         let _job_lock = self.job_lock.lock().await;
         match job.run(&steps, state).await {
@@ -165,9 +165,9 @@ impl Unpacker {
     pub(crate) async fn run(&self, rollouts: &Rollouts) {
         let unpack_ahead = async {
             while let Some(plan) = rollouts.next_announced_plan().await {
-                let is_likely = timeout(RUNTIME_TIMEOUT, self.is_likely_to_run(&plan)).await;
-                match is_likely.unwrap_or_else(|elapsed| Err(elapsed.into())) {
-                    Ok(true) => _ = self.unpack(&plan, drop).await,
+                let is_worthwhile = timeout(RUNTIME_TIMEOUT, self.is_worth_unpacking(&plan)).await;
+                match is_worthwhile.unwrap_or_else(|elapsed| Err(elapsed.into())) {
+                    Ok(true) => _ = self.unpack(&plan, |_progress| {}).await,
                     Ok(false) => {}
                     Err(error) => log_skipped(&plan.name, &error.to_string()),
                 }
@@ -176,9 +176,10 @@ impl Unpacker {
         tokio::join!(unpack_ahead, self.sweep());
     }
 
-    /// Returns whether this node has a container of the image's repository, and containerd has not
-    /// pulled the image.
-    async fn is_likely_to_run(&self, plan: &UnpackPlan) -> io::Result<bool> {
+    /// Returns whether a rolling update is likely to start the image on this node, and unpacking
+    /// would still help: a container on this node uses an image of the same repository, and
+    /// containerd has not pulled the plan's image yet.
+    async fn is_worth_unpacking(&self, plan: &UnpackPlan) -> io::Result<bool> {
         let runtime = self.connect().await.map_err(io::Error::other)?.runtime;
         let images = runtime
             .container_images(plan.name.repository_path())

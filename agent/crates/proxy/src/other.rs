@@ -26,7 +26,8 @@ impl Adapter for OtherAdapter<'_> {
             let outcome = self.services.forwarder.forward(client_request, miss).await;
             // The URL may be that of a file. The agent briefly caches its access check for a file,
             // together with the version that the upstream had then. The forwarded response may have
-            // told the client of a newer version, so any cached check is dropped.
+            // told the client of a newer version. Any cached check is dropped, so that the client's
+            // next request does not get the older version.
             self.services
                 .authorizer
                 .file_checks

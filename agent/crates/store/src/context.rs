@@ -48,8 +48,8 @@ pub struct StoreSettings {
     /// The size of the *write buffer*, in which the pieces of new blobs wait in memory before they
     /// are written to disk.
     pub write_buffer_bytes: u64,
-    /// A blob below this size does not use the write buffer, and is never offloaded, or dropped
-    /// because other nodes store it. See the module `writeback`.
+    /// A blob below this size does not use the write buffer. It is not offloaded, and it is stored
+    /// even if enough other nodes have it. See the module `writeback`.
     pub buffered_blob_bytes_min: u64,
     /// How long the store must have received no piece before it writes new blobs to disk. With
     /// zero, it writes them at once, even if the runtime stores them too.
@@ -95,8 +95,8 @@ pub struct Store {
     pub(crate) corrupt_runtime_files: Mutex<BTreeMap<TaskId, SystemTime>>,
     /// Why the cache is unwritable, or `None` while it is writable.
     pub(crate) unwritable_reason: Mutex<Option<String>>,
-    /// Whether the agent has logged a warning that other data fills the disk, and that condition
-    /// still lasts.
+    /// Whether the agent has logged a warning that data outside the cache fills the disk. It is
+    /// reset when that condition ends.
     pub(crate) disk_pressure_logged: AtomicBool,
     /// The free bytes on the file system after the last sweep, or `u64::MAX` before the first.
     pub(crate) free_bytes_after_sweep: AtomicU64,

@@ -66,9 +66,10 @@ impl BlobFiles {
         Ok(self.decode_record(piece, &record, &proof.digest))
     }
 
-    /// Returns a piece's record from memory, or `None` if the journal has to be read. For a piece
-    /// that is still in the write buffer, the journal cannot have a record. If such a piece has no
-    /// unsaved record either, the result is an empty record, which decodes as missing.
+    /// Returns a piece's record from memory, or `None` if the journal has to be read. The journal
+    /// cannot have a record for a piece that is still in the *write buffer*, where new pieces wait
+    /// in memory until they are written to disk. If such a piece has no unsaved record either, the
+    /// result is an empty record, which decodes as missing.
     fn record_in_memory(&self, piece: PieceIndex) -> Option<Vec<u8>> {
         let record = lock(&self.midstates).by_piece.get(&piece).cloned();
         record.or_else(|| self.buffered_piece(piece).map(|_| Vec::new()))
@@ -160,9 +161,10 @@ impl Blob {
         }
     }
 
-    /// Adds the midstates that a reader has computed while it hashed this blob, which is a part of
-    /// a large file. Then saves all unsaved records in the background. Does nothing if the blob has
-    /// changed since `version`, the disk hangs, or the store is stopping.
+    /// Adds midstates to a blob that is a part of a large file, and saves all unsaved records in
+    /// the background. A reader has computed the midstates while it hashed that file to check its
+    /// digest. Does nothing if the blob has changed since `version`, the disk hangs, or the store
+    /// is stopping.
     pub fn add_midstates(
         self: Arc<Self>,
         version: BlobVersion,

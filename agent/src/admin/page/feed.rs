@@ -97,8 +97,9 @@ impl PageFeed {
         self.push_if_changed(&mut text, "recent", &recent_rows(&ended_pulls));
         ended_pulls.truncate(PULLS_MAX);
         self.push_if_changed(&mut text, "pulls", &ended_pulls);
-        // The event `pulls` has the figures of finished pulls. The event `ended` has their final
-        // maps of pieces, in the format that `live` uses for running pulls.
+        // The event `pulls` has the figures of finished pulls. The event `ended` shows which
+        // members had which pieces when those pulls finished, in the format that `live` uses for
+        // running pulls.
         self.push_if_changed(&mut text, "ended", &self.admin.pulls.ended_snapshots());
         // This forces an event for `live`, which is the heartbeat.
         self.last_sent.remove("live");

@@ -135,8 +135,9 @@ impl<C> ConnectionSlots<C> {
         }
     }
 
-    /// Evicts the idle client that has been evictable for longest, if another is waiting for its
-    /// slot. Returns when to call this again if nothing else happens.
+    /// Evicts the idle client that has been evictable for longest, if a queued client could use its
+    /// slot. Returns the time at which to call this again. `None` means that no call is needed
+    /// until a client is queued or a Tokio task ends.
     pub(crate) fn evict_idle(&mut self, now: Instant) -> Option<Instant> {
         // Evict one client at a time. The port's loop calls this again once the evicted client's
         // task has ended.
@@ -309,9 +310,9 @@ mod tests {
             (port.next_eviction().await, port.next_eviction().await),
             (5, 2)
         );
-        assert_eq!(start.elapsed().as_secs(), 3620, "at once");
+        assert_eq!(start.elapsed().as_secs(), 3620, "both are evicted at once");
         assert_eq!(port.served(), [0, 1, 3, 4, 6, 7, 8, 9]);
-        // All other clients are reading, or waiting for data.
+        // None of the served clients is stalled now, so client 10 waits until one stalls.
         port.enqueue("127.0.0.1", 10..11);
         advance(Duration::from_secs(3600)).await;
         port.activity(0).record_stall();
@@ -319,7 +320,7 @@ mod tests {
         assert_eq!(
             start.elapsed().as_secs(),
             3620 + 3600 + 90,
-            "after its time"
+            "evicted once it has stalled for `evictable_after`"
         );
     }
 
@@ -336,7 +337,8 @@ mod tests {
         port.enqueue("10.0.0.2", 20..21);
         port.enqueue("::ffff:127.0.0.1", 21..22);
         assert_eq!(port.served()[6..], [20, 21]);
-        // A client at its per-address limit does not evict a client of another address.
+        // The queued clients are all from 10.0.0.1, which is at its limit. So client 3 of that
+        // address is evicted for them, although client 20 of another address has stalled longer.
         port.activity(20).record_stall();
         advance(Duration::from_secs(600)).await;
         port.activity(3).record_stall();

@@ -3,10 +3,10 @@
 //! its response to `/api/KIND/NAME/tree/COMMIT`. `KIND` is the kind of repository, such as
 //! `models`.
 //!
-//! The hub's own description may be missing in an outage. It has counters of downloads and likes,
-//! so its body keeps changing. Each new body replaces the saved one, and the cache may evict it. A
-//! commit's listing never changes, so a node that must always have the model (the setting `hold`)
-//! can pin the listing against eviction.
+//! A node that must always have a model (the setting `hold`) pins the hub's responses against
+//! eviction. That is not enough for the description, which has counters of downloads and likes, so
+//! that its body keeps changing. Each new body replaces the saved one, but is not pinned, and so
+//! may have been evicted when an outage begins. A commit's listing never changes, so its pin lasts.
 
 use serde_json::{Value, json};
 

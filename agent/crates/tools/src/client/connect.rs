@@ -23,8 +23,9 @@ use super::RegistryClient;
 /// The timeout for connecting, including the tunnel and the TLS handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Connects to the registry at `authority`, directly or through the client's proxy. Only TLS uses a
-/// `CONNECT` tunnel. Without TLS, the connection ends at the proxy.
+/// Connects to the registry at `authority`, directly or through the client's proxy. With a proxy
+/// and TLS, the result is a `CONNECT` tunnel to the registry. With a proxy but without TLS, it is a
+/// plain connection to the proxy.
 pub(super) async fn open(client: &RegistryClient, authority: &str) -> anyhow::Result<Box<dyn Io>> {
     let connecting = async {
         let stream: Box<dyn Io> = match (client.proxy, &client.tls) {

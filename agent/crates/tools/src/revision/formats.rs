@@ -40,10 +40,11 @@ const COPY_FOLDERS: [&str; 6] = ["coreml", "gguf", "metal", "onnx", "openvino", 
 /// The start of the file name under which Mistral publishes its weights a second time.
 const CONSOLIDATED: &str = "consolidated";
 
-/// A shorter file has no weights, whatever its extension. `training_args.bin` is such a file.
+/// A file below this size does not count as weights, whatever its extension. An example is
+/// `training_args.bin`.
 const WEIGHTS_BYTES_MIN: u64 = 1 << 20;
 
-/// The most patterns in a suggestion, which has to fit into a line of `darter hold`.
+/// The most patterns in a suggestion, which `darter hold` has to print on one line.
 const PATTERNS_MAX: usize = 12;
 
 /// The quantisation that is suggested if a repository has it. llama.cpp chooses it by default when
@@ -140,8 +141,8 @@ fn advice_to_exclude_copies(files: &[&RevisionFile]) -> Option<FormatAdvice> {
             is_copy.then(|| format!("*.{extension}"))
         }
     };
-    // A pattern for an extension is not suggested if it also matches a file that is not a copy.
-    // Each copy with that extension is then suggested by its path.
+    // A pattern for an extension is not suggested if it also matches a file that is not a copy. The
+    // suggestion then has the full path of each copy with that extension instead.
     let non_copies = files
         .iter()
         .filter(|file| pattern_for_copy(&file.path).is_none());

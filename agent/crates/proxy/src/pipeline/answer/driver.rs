@@ -73,9 +73,9 @@ impl FailoverDriver<'_> {
         let mut event = Event::Started;
         loop {
             // `status_changed` is created before the state machine reads the upstreams' status, so
-            // that no change in between is lost. It must not be created anew after an
-            // `Action::DecideAgain`, because the machine does not update its verdicts on that
-            // event, so a change since its last update must still wake the driver.
+            // that no change in between is lost. The same future is kept through an
+            // `Action::DecideAgain`. The machine does not update its verdicts on that event, so a
+            // change since the machine's last update must still wake the driver.
             let status_changed = monitor.changed.notified();
             let mut deadline = None;
             let mut actions = VecDeque::from(failover.handle(event, monitor, clock::now()));
@@ -104,9 +104,10 @@ impl FailoverDriver<'_> {
                 biased;
                 Some(Attempt { request, result }) = attempts.next() => match result {
                     Err(failure) if failure.may_be_outage() => {
-                        // The code that finds and serves a stale response reads these notes.
+                        // The failure is recorded in the request's `notes`, where the code that
+                        // finds and serves a stale response reads it.
                         request.notes.has_seen_outage_error.store(true, Ordering::Relaxed);
-                        let summary = summarize(&failure);
+                        let summary = summarize_for_failover(&failure);
                         let is_rate_limited = &request.notes.is_rate_limited;
                         is_rate_limited.store(summary.is_rate_limited, Ordering::Relaxed);
                         if Arc::ptr_eq(&request, self.direct_route_request) {
@@ -194,7 +195,7 @@ impl FailoverDriver<'_> {
     }
 }
 
-fn summarize(failure: &Failure) -> AttemptFailure {
+fn summarize_for_failover(failure: &Failure) -> AttemptFailure {
     let retry_after = failure.error_class().and_then(ErrorClass::pause);
     let is_unreachable = match failure {
         Failure::NoUsableResponse(error) => matches!(**error, UpstreamError::Dial(_)),
