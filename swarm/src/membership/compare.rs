@@ -2,12 +2,13 @@
 //! *view* is the list of members that one member knows. A *summary* divides a view into *buckets*
 //! by the members' ids, and has one checksum, or *sum*, for each bucket.
 //!
-//! SWIM sends each update to random members a fixed number of times. A member that misses all of
-//! them stays out of date, especially when many start at once. A comparison finds such differences,
-//! and costs one datagram if there are none.
+//! SWIM, the gossip protocol that the crate `foca` implements, sends each update to random members
+//! a fixed number of times. A member that misses all of them stays out of date, especially when
+//! many start at once. A comparison finds such differences, and costs one datagram if there are
+//! none.
 //!
 //! ```text
-//! A: Summary, 16 to 128 sums, one per bucket of identities
+//! A: Summary, 16 to 128 sums, one per bucket
 //! B: nothing if its sums match; else its members in the differing buckets, and its own Summary
 //! A: its members in the buckets that still differ
 //! ```
@@ -28,7 +29,7 @@ use super::identity::SwimIdentity;
 /// A comparison message, encoded with postcard in its own datagram.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Comparison {
-    /// Sums over the identities that the sender considers alive, including itself.
+    /// Sums over the members that the sender considers alive, including itself.
     Summary {
         /// One sum per bucket. The count is a power of two.
         sums: Vec<u32>,
@@ -81,14 +82,15 @@ fn live_identities(known: &[foca::Member<SwimIdentity>]) -> impl Iterator<Item =
         .map(foca::Member::id)
 }
 
-/// The bucket of an identity. Ids are already hashes, so their first byte spreads them evenly.
+/// The bucket of a member. An *identity* is SWIM's record of a member, with its id, address and
+/// epoch. Ids are already hashes, so their first byte spreads them evenly.
 fn bucket(identity: &SwimIdentity, bucket_count: usize) -> usize {
     usize::from(identity.node.as_bytes()[0]) % bucket_count
 }
 
 /// An identity's contribution to a sum. It includes the epoch, because a member keeps its id when
 /// it rejoins. The mixing function is SplitMix64, which is not cryptographic. That suffices,
-/// because a member that crafts a collision hides only itself.
+/// because a member that crafts a collision only keeps comparisons from spreading its own identity.
 fn fingerprint(identity: &SwimIdentity) -> u32 {
     let id = identity.node.as_bytes();
     let id_half =
@@ -101,9 +103,9 @@ fn fingerprint(identity: &SwimIdentity) -> u32 {
 }
 
 /// Returns the `known` members in the buckets whose sums differ from `their_sums`, in lists of at
-/// most `list_bytes_max` each. The lists start at a random bucket, since not all members may fit.
-/// The result is empty if no `known` member is in such a bucket, and `None` if the number of sums
-/// is invalid.
+/// most `list_bytes_max` each. The members may not all fit into [`LISTS_MAX`] lists, so the lists
+/// start at a random bucket, which gives every bucket a chance to be sent. The result is empty if
+/// no `known` member is in such a bucket, and `None` if the number of sums is invalid.
 pub(super) fn differing_member_lists(
     their_sums: &[u32],
     known: &[foca::Member<SwimIdentity>],
@@ -191,7 +193,7 @@ mod tests {
 
     const LIST_BYTES_MAX: usize = MESSAGE_BYTES_MAX - LIST_OVERHEAD_BYTES;
 
-    fn request_summary(known: &[foca::Member<SwimIdentity>]) -> Comparison {
+    fn opening_summary(known: &[foca::Member<SwimIdentity>]) -> Comparison {
         let is_response = false;
         summary(known, is_response)
     }
@@ -237,7 +239,7 @@ mod tests {
     /// Compares `a` with `b` and returns the number of messages.
     fn compare(a: &mut View, b: &mut View, rng: &mut StdRng) -> usize {
         let mut messages = 1;
-        let Comparison::Summary { sums, .. } = request_summary(&a.0) else {
+        let Comparison::Summary { sums, .. } = opening_summary(&a.0) else {
             return 0;
         };
         let lists_for_a = differing_member_lists(&sums, &b.0, LIST_BYTES_MAX, rng).unwrap();
@@ -309,7 +311,7 @@ mod tests {
             epoch: before.epoch.wrapping_add(1),
             ..before.member()
         });
-        let Comparison::Summary { sums, .. } = request_summary(&[foca::Member::alive(before)])
+        let Comparison::Summary { sums, .. } = opening_summary(&[foca::Member::alive(before)])
         else {
             return;
         };
@@ -334,11 +336,11 @@ mod tests {
         };
         assert!(postcard::to_allocvec(&largest).unwrap().len() <= MESSAGE_BYTES_MAX);
         let mut rng = StdRng::seed_from_u64(6);
-        for sums in [0, 1, 8, 15, 17, 100, 129, 256] {
+        for sum_count in [0, 1, 8, 15, 17, 100, 129, 256] {
             assert_eq!(
-                differing_member_lists(&vec![1; sums], &[], LIST_BYTES_MAX, &mut rng),
+                differing_member_lists(&vec![1; sum_count], &[], LIST_BYTES_MAX, &mut rng),
                 None,
-                "{sums}"
+                "{sum_count}"
             );
         }
         for _ in 0..1000 {

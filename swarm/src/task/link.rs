@@ -155,8 +155,8 @@ impl HomeLink {
             return false;
         }
         // A higher-ranked home has answered late. It does not know the runs that began after the
-        // Register, so switching to it would stop those runs. That home gets another Register
-        // instead.
+        // Register and has granted no leases for them, so switching to it would stop those runs.
+        // That home gets another Register instead.
         if rank < self.current_rank && sent_at.is_some_and(has_run_started_since) {
             return false;
         }
@@ -431,9 +431,9 @@ impl Downloader {
     }
 
     /// Handles a membership change. A pull keeps the home it is registered with as long as that
-    /// home is a member, since it knows the leases and holders. The exception is a home that comes
-    /// last in `homes`. That may be this node itself, which is its own home only if no other home
-    /// responds.
+    /// home is a member, since that home knows the leases and holders. The exception is a home that
+    /// comes last in `homes`. That may be this node itself, which `rendezvous::homes` appends as
+    /// the last resort, and which must not move ahead of the others.
     pub(crate) fn handle_membership_change(
         &mut self,
         mut homes: Vec<NodeId>,
@@ -492,8 +492,9 @@ impl Downloader {
         }
     }
 
-    /// Sends a ReportPiece if one is due. Only one is pending at a time. Pieces from peers wait for
-    /// the next report or the end of the task, which saves the home a call per piece.
+    /// Sends a ReportPiece if one is due. Only one is pending at a time. A piece from a peer causes
+    /// no report of its own, which saves the home a call per piece. It is included in the next
+    /// report, at the latest when the pull is complete.
     fn send_report_if_due(&mut self, home: NodeId, now: Instant) {
         if self.link.report_calls.pending_since.is_some() {
             return;
@@ -529,8 +530,8 @@ impl Downloader {
 
     /// The number of this task's open runs, plus one while its request for a lease is pending. The
     /// node's tasks at one upstream share a limit on this number. A run whose response is unusually
-    /// slow to begin does not count. Otherwise a repository that hangs would use up the limit and
-    /// delay the other tasks.
+    /// slow to begin (`preparing_count`) does not count. Otherwise a repository that hangs would
+    /// use up the limit and delay the other tasks.
     #[must_use]
     pub fn run_count_towards_limit(&self) -> usize {
         self.upstream_runs.open_run_count() - self.upstream_runs.preparing_count()
@@ -645,8 +646,6 @@ impl Downloader {
         {
             unoffered.remove_all(neighbour.offered());
         }
-        // Neighbours that offer some pieces will offer the rest later. More holders would only mean
-        // more queues to wait in.
         let is_any_piece_offered = unoffered.count() < wanted.count();
         // In a partial read, a reader is waiting for every wanted piece.
         let is_partial = self.is_partial_read();
@@ -695,14 +694,17 @@ impl Downloader {
         } else {
             urgent
         };
+        // The home names holders for the pieces in `lacking`. None are needed if the neighbours
+        // offer some pieces, since they will offer the rest later. More holders would only mean
+        // more queues in which to wait for a turn.
         let mut lacking = if is_any_piece_offered && !is_partial {
             Vec::new()
         } else {
             PieceRange::gather(unoffered.iter())
         };
         // An urgent piece that only one neighbour offers, but does not deliver, is listed as
-        // lacking too, because the home may know other holders. That does not apply if the pull has
-        // waited behind this node's other pulls, since the neighbour is then not at fault.
+        // lacking too, because the home may know other holders. That does not apply if this node's
+        // other pulls have delayed this one, since the neighbour is then not at fault.
         if let Some(piece) = urgent.filter(|piece| self.pieces.offer_count(*piece) <= 1)
             && !unoffered.contains(piece)
             && !self.stalled.is_behind_other_pulls(now)
@@ -729,8 +731,8 @@ impl Downloader {
             scatter::prepend_flag(&mut lacking);
         } else {
             lacking.truncate(PullPieceRequest::LACKING_MAX);
-            // An upstream that limits requests gets one run at a time. The link is then idle while
-            // each response is awaited, so longer runs are requested.
+            // An upstream that rate-limits this node gets one run at a time. No bytes then arrive
+            // while the node waits for each response to begin, so it asks for longer runs.
             let UpstreamAdvice {
                 desired_run_bytes,
                 is_limited_to_one_run,
@@ -744,8 +746,8 @@ impl Downloader {
         } else if self.readers.window_piece_count.is_some() {
             // This pull normally fetches only a *window*, a limited number of pieces ahead of its
             // readers, but now wants all pieces. `move_window` lifts the window only if the
-            // upstream could not resume the download. So the next request may be the last, and
-            // `Mark::Last` asks for a lease that covers as much as one response can.
+            // upstream could not resume the download. So the next request to the upstream may be
+            // the last, and `Mark::Last` asks for a lease that covers as much as one response can.
             Mark::Last.put(&mut lacking);
         }
         self.send_pull_piece(home, lacking, urgent, can_fetch, now);
@@ -775,7 +777,8 @@ impl Downloader {
             lacking,
             urgent,
             can_fetch,
-            // `exchange::pull::task::registry` fills this in before the call is sent.
+            // `exchange::pull::task::registry` fills this in before the call is sent. `Added` wraps
+            // a field that earlier releases lack.
             registry: Added::default(),
         };
         self.actions

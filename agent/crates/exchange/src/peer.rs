@@ -19,8 +19,8 @@ use futures_util::FutureExt as _;
 use crate::vouchers::Vouchers;
 
 /// A blob up to this size, such as an image's manifest or config, travels on the connection for
-/// messages instead of the one for bulk data. It then waits for no TCP handshake, and is too small
-/// to delay other messages.
+/// messages, which is already open. It then need not wait for the TCP handshake of a connection for
+/// bulk data. Such a blob is too small to delay other messages.
 const SMALL_BLOB_BYTES_MAX: u64 = 16 * 1024;
 
 /// The reason that a peer gave no session, turn or piece.
@@ -58,7 +58,8 @@ impl PeerError {
     }
 }
 
-/// A stream for requesting turns for one task from one peer. Dropping it gives up its turns.
+/// A stream for requesting turns for one task from one peer. Dropping it gives up any turn that was
+/// requested or offered on it.
 #[derive(Debug)]
 pub struct TurnStream(PeerStream);
 
@@ -136,8 +137,8 @@ async fn receive_turn(mut stream: PeerStream) -> Result<OfferedTurn, PeerError> 
             }
             Some(TurnReply::Busy) => return Err(PeerError::Busy),
             Some(TurnReply::NotHeld) => return Err(PeerError::PieceMissing),
-            // This may repeat without limit: the `swarm` crate detects a silent peer, and waiting
-            // costs nothing.
+            // The peer may send `Queued` any number of times: the `swarm` crate detects a silent
+            // peer, and waiting costs nothing.
             Some(TurnReply::Queued) => {}
             None => return Err(PeerError::InvalidResponse("no answer")),
         }
@@ -152,7 +153,8 @@ pub struct BatchRequest {
     /// The consecutive pieces to request.
     pub pieces: PieceRange,
     /// Whether this node will have to run the pieces through SHA-256, to check the digest of the
-    /// whole blob. If so, it does that as they arrive, where possible.
+    /// whole blob. If so, it asks the peer for midstates where possible, so that it can hash the
+    /// pieces on arrival.
     pub needs_sha256: bool,
 }
 
@@ -263,7 +265,8 @@ async fn receive_piece(
             }
             Some(PieceReply::Busy) => return Err(PeerError::Busy),
             Some(PieceReply::NotHeld) => return Err(PeerError::PieceMissing),
-            // This may repeat until the deadline that the `swarm` crate has set for the piece.
+            // The peer may repeat `Queued` until the deadline that the `swarm` crate has set for
+            // the piece.
             Some(PieceReply::Queued) => {}
             None => return Ok(None),
         }

@@ -1,6 +1,6 @@
 //! Asks registries to confirm the images that containerd has pulled without the agent, so that the
-//! cluster can serve them during an outage. A name is *confirmed* once the registry has served its
-//! manifest, and the response is recorded as a fact.
+//! cluster can serve them during an outage. A name is *confirmed* once the registry has responded
+//! that it has the name's manifest, and the response is recorded as a fact.
 //!
 //! A name in containerd does not prove that a registry has the image. The name only decides which
 //! manifests the agent requests. The proxy sends the requests and records the responses. It signs
@@ -57,7 +57,7 @@ pub trait Registries: Sync {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum HeadResult {
     /// Asking again soon would change nothing: the registry has confirmed the name, or has refused
-    /// it without a challenge, or its response is of no use to the agent.
+    /// the request without asking for credentials, or its response is of no use to the agent.
     NoRetryNeeded,
     /// The repository needs credentials that the agent lacks.
     NeedsCredentials,
@@ -84,8 +84,8 @@ impl Confirmer {
         }
     }
 
-    /// Returns those manifests of an image index whose blobs are all on this node. Returns an empty
-    /// list unless containerd has the index.
+    /// Returns the index's per-platform manifests that are *complete*: all their blobs are on this
+    /// node. Returns an empty list unless containerd has the index.
     pub async fn complete_platform_manifests(&self, index: ImageContent) -> Vec<Digest> {
         let content = &self.inventory.content;
         if content.runtime_stored_at(index).await.is_none() {
@@ -162,8 +162,9 @@ impl Confirmer {
     }
 
     /// Requests the image by its name, and then each of its manifests that is still unconfirmed.
-    /// Those include the image's own manifest or index, by its digest, if the registry's tag now
-    /// points to another image.
+    /// The manifests are requested by digest. If the registry's tag now points to another image,
+    /// the first request has confirmed none of them, not even the one that containerd's name points
+    /// to.
     async fn confirm(&self, registries: &impl Registries, image: &Image) -> HeadResult {
         let mut result = HeadResult::NoRetryNeeded;
         for name in names_to_confirm(image) {
@@ -174,7 +175,8 @@ impl Confirmer {
                 continue;
             }
             // After a refusal for lack of credentials, the repository would refuse the image's
-            // other names too. They get no request, but are recorded as if they had.
+            // other names too. They get no request, but the time of a request is recorded for them,
+            // so that they are not due again before `RETRY_AFTER` has passed.
             if result != HeadResult::NeedsCredentials {
                 let member_count = self.members.others().len() as u32 + 1;
                 sleep(DELAY_MIN.max(DELAY_PER_MEMBER * member_count)).await;

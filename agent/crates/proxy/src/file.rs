@@ -3,8 +3,8 @@
 //!
 //! Every request needs an *access check*, in which the agent asks the upstream with the client's
 //! own URL and headers. A client therefore receives only files that the upstream would serve to it.
-//! Only the short ranges of one client share a check, for a few seconds. A changed file is a new
-//! task, so versions never mix.
+//! As an exception, one client's requests for short ranges reuse a check for a few seconds. A
+//! changed file is a new task, so versions never mix.
 //!
 //! The module `access` makes the checks, and `name` decides which requests share a task. `earlier`
 //! computes the task under which an earlier release of darter has cached a file.
@@ -86,10 +86,10 @@ impl Adapter for FileAdapter<'_> {
                 return bypass(MissReason::Unusual).await;
             }
             if hints.digest.is_some() {
-                // If the client names the file's digest, the requests for its pieces do not compare
-                // validators (`ETag` or `Last-Modified`), because `upstream_request.version` is
-                // cleared below. If an earlier access check were reused, a change of the file would
-                // go unnoticed, and two versions could mix.
+                // If the client names the file's digest, the requests for the file's pieces do not
+                // compare validators (`ETag` or `Last-Modified`), because
+                // `upstream_request.version` is cleared below. If an earlier access check were
+                // reused, a change of the file would go unnoticed, and two versions could mix.
                 services
                     .authorizer
                     .file_checks
@@ -97,8 +97,8 @@ impl Adapter for FileAdapter<'_> {
             }
             let checks = &services.authorizer.file_checks;
             // If the task's name leaves out this client's credentials, the client shares the task
-            // with clients that have other ones. It must then prove its access with a GET. A HEAD
-            // only describes the file.
+            // with clients that have other credentials. The check must then be a GET, because a
+            // successful HEAD does not prove that the client may read the file's bytes.
             let needs_get = name::omits_credentials(&client_request.upstream_request, hints);
             let check = access::describe(services, &client_request.upstream_request, needs_get);
             let (length, mut headers) = match checks
@@ -123,7 +123,8 @@ impl Adapter for FileAdapter<'_> {
             // have led (`destinations`), and `Content-Location`. That header has the path of the
             // redirect's target, if the target is on the same server and has no query.
             let destinations = destination::take_from_headers(&mut headers);
-            // `hints.filter` names the query parameters that do not identify the file.
+            // `hints.filter` names the query parameters that do not identify the file. Only those
+            // are removed, so the parameters that sign a presigned URL otherwise stay.
             let strips_signature = false;
             let without_filtered_parameters =
                 |url: &String| name::strip_parameters(url, &hints.filter, strips_signature);
@@ -154,8 +155,9 @@ impl Adapter for FileAdapter<'_> {
             let mut task = name::for_version(&upstream_request, hints, &headers, length);
             let digest = task.and_then(|task| task.content());
             if let Some(final_url) = destinations.last().filter(|_| digest.is_none()) {
-                // Two files may have the same validator, so the task's name covers the redirects,
-                // and later requests for the file must lead to the same URL.
+                // The URL may later redirect to another file that has the same validator. So the
+                // task's name includes the redirects' targets, and the requests for the file's
+                // pieces must end at the same final URL.
                 task = task.map(|task| name::after_redirects(task, &destinations));
                 upstream_request.destination = Some(final_url.clone());
             } else if let (Some(current), Some(earlier)) = (task, earlier_task) {
@@ -163,13 +165,13 @@ impl Adapter for FileAdapter<'_> {
                 task = Some(services.blobs.choose_task_id(current, earlier));
             }
             if digest.is_some() {
-                // The digest is stronger than a validator, which some upstreams send only for a
-                // HEAD.
+                // The digest already detects a changed file. Requiring the validator as well could
+                // fail the download, because some upstreams send it only for a HEAD.
                 upstream_request.version = None;
             }
             // A client that does not verify the file might resume an aborted download, and join two
-            // versions of the file. `risks_version_change` selects the errors after which the guard
-            // refuses such a resumption.
+            // versions of the file. The guard refuses such a resumption if `risks_version_change`
+            // is true for the error that has aborted the download.
             let guard = VersionGuard {
                 any_version_name: name::for_any_version(&upstream_request),
                 risks_version_change: if client_verifies {
@@ -225,11 +227,11 @@ fn redirect_path(client_request: &ClientRequest, target: Option<HeaderValue>) ->
 /// Returns whether the upstream, which has refused the agent's check, would also refuse the
 /// client's own request.
 ///
-/// Credentials may sign the method and the headers. The check changes those, so a refusal of the
-/// check may be due to the signature alone, and upstreams differ in the status for a wrong
-/// signature. A password or a token signs nothing, so a 401, 404 or 410 for it counts as final.
-/// Forwarding the request would try it again, and some servers lock an account after a few
-/// failures.
+/// `Authorization` may be a signature over the request's method and headers. The check changes
+/// those, so a refusal of the check may be due to the signature alone. The status does not reveal
+/// that, because upstreams differ in their status for a wrong signature. A password or a token
+/// signs nothing, so a 401, 404 or 410 for it counts as final. Forwarding the request would try the
+/// same credentials again, and some servers lock an account after a few failures.
 fn refusal_applies_to_client(status: StatusCode, request: &UpstreamRequest) -> bool {
     let is_password_or_token =
         |value: String| value.starts_with("basic ") || value.starts_with("bearer ");
@@ -287,9 +289,7 @@ mod tests {
 
     #[test]
     fn compressed_text_comes_from_the_upstream() {
-        // The first three columns are the client's `Accept-Encoding`, and the response's
-        // `Content-Type` and `Vary`.
-        for (accepted, kind, varies, is_compressed) in [
+        for (accept_encoding, content_type, vary, is_compressed) in [
             (
                 "br, gzip",
                 "application/json",
@@ -301,15 +301,15 @@ mod tests {
             ("gzip", "text/plain", "Origin", false),
         ] {
             let client_headers =
-                HeaderMap::from_iter([(ACCEPT_ENCODING, accepted.parse().unwrap())]);
+                HeaderMap::from_iter([(ACCEPT_ENCODING, accept_encoding.parse().unwrap())]);
             let headers = HeaderMap::from_iter([
-                (CONTENT_TYPE, kind.parse().unwrap()),
-                (VARY, varies.parse().unwrap()),
+                (CONTENT_TYPE, content_type.parse().unwrap()),
+                (VARY, vary.parse().unwrap()),
             ]);
             assert_eq!(
                 is_compressed_for(&client_headers, &headers),
                 is_compressed,
-                "{accepted}; {kind}; {varies}"
+                "{accept_encoding}; {content_type}; {vary}"
             );
         }
     }

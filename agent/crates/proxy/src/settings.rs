@@ -44,14 +44,15 @@ pub struct ProxySettings {
     pub rules: Vec<RuleConfig>,
     /// The hosts for TLS interception, and its certificate.
     pub hijack: Option<HijackSettings>,
-    /// The trusted registries. A client that is not known to be on this machine may name only
-    /// these, the mirrored and intercepted hosts, and the replacement hosts of rules.
+    /// The trusted registries. A client that is not known to be on this machine may ask only for
+    /// content of these registries, of the mirrored and intercepted hosts, and of the hosts to
+    /// which `rules` redirect.
     pub trusted_registries: Vec<HostPattern>,
     /// The upstreams that the agent mirrors on a port of their own (`registry_mirror.listeners`).
     /// They may be plain file servers, so they are not trusted as registries.
     pub mirror_port_upstreams: Vec<HostPattern>,
-    /// The outage policy. Under `deny`, clients fetch their tokens from the registry's own token
-    /// service, and not through the agent.
+    /// The outage policy. Under `deny`, the agent need not recognise clients in an outage, so they
+    /// fetch their tokens from the registry's own token service, and not through the agent.
     pub when_registry_down: PerRegistry<WhenRegistryDown>,
     /// How long credentials stay valid for an outage after the upstream has last accepted them.
     /// This is the setting `login_ttl`. With `None`, they stay valid without a limit for the images
@@ -60,7 +61,8 @@ pub struct ProxySettings {
     /// The kubelet's image credential providers, which issue the passwords of the node's cloud role
     /// (the node identity).
     pub credential_providers: Option<Arc<CredentialProviders>>,
-    /// The capacities of the caches of grants, and the memory for hashing credentials.
+    /// The capacities of the caches of grants, and the memory cost of Argon2id, which hashes
+    /// credentials.
     pub sizes: Sizes,
     /// The cluster's secrets, from which the keys that hash and encrypt credentials are derived.
     /// There is at least one.
@@ -115,8 +117,8 @@ pub fn upstream(config: &Config) -> UpstreamSettings {
     let mut policies = BTreeMap::<HostPattern, ConnectionPolicy>::new();
     for (host, registry) in registries_with_aliases(config) {
         let policy = policies.entry(host.into()).or_default();
-        // A host's own entry comes first. The entry of another of its names applies only if its own
-        // has set nothing.
+        // Docker Hub may be configured under several of its names. A name's own entry comes first
+        // in this loop. The entry of an alias applies only if the policy is still the default.
         if *policy == ConnectionPolicy::default() {
             policy.insecure_http = registry.insecure_http;
             policy.ca_certificates.clone_from(&registry.ca_certificates);
@@ -317,16 +319,17 @@ mod tests {
             "registries: {docker.io: {via: 'https://cache.example.org:5000', tag_ttl: 1h}}\n",
         )
         .unwrap();
-        let ttl = |named| {
-            let [named, cache] =
-                [named, "cache.example.org:5000"].map(|it| Server::https(it).unwrap());
-            tag_ttls(&config).for_registry(&named, &cache)
+        let ttl = |requested_host| {
+            let [requested, cache] =
+                [requested_host, "cache.example.org:5000"].map(|it| Server::https(it).unwrap());
+            tag_ttls(&config).for_registry(&requested, &cache)
         };
         assert_eq!(ttl("registry-1.docker.io"), Duration::from_secs(3600));
         assert_eq!(ttl("cache.example.org:5000"), Duration::ZERO);
     }
 
-    /// Image references use the first name in `DOCKER_HUB_HOSTS`, and requests use the others.
+    /// Docker Hub has several host names. Image names use the first in `DOCKER_HUB_HOSTS`, and HTTP
+    /// requests use the others.
     #[test]
     fn docker_hub_settings_apply_to_all_its_names() {
         for configured in DOCKER_HUB_HOSTS {
@@ -383,9 +386,9 @@ mod tests {
         let text = "registry_mirror: {listeners: [{listen: '127.0.0.1:65002', remote: 'https://quay.io'}, \
              {listen: '127.0.0.1:65003', remote: 'http://10.0.0.1:5000'}, {listen: \
              '127.0.0.1:65004', remote: 'https://docker.io'}]}";
-        let named = proxy(&parse(text).unwrap()).unwrap().mirror_port_upstreams;
+        let upstreams = proxy(&parse(text).unwrap()).unwrap().mirror_port_upstreams;
         let allows = |address| {
-            named
+            upstreams
                 .iter()
                 .any(|host| Server::https(address).unwrap().is_allowed_by(host))
         };
@@ -393,13 +396,13 @@ mod tests {
             ["quay.io:443", "10.0.0.1:5000", "registry-1.docker.io:443"]
                 .into_iter()
                 .all(allows),
-            "{named:?}"
+            "{upstreams:?}"
         );
         assert!(
             !["quay.io:80", "10.0.0.1:443", "ghcr.io:443"]
                 .into_iter()
                 .any(allows),
-            "{named:?}"
+            "{upstreams:?}"
         );
     }
 

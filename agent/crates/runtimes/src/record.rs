@@ -147,7 +147,8 @@ impl ChangeRecord {
         Ok(current)
     }
 
-    /// Marks the files that need to be written and records their current contents.
+    /// Sets `needs_writing` for each of `files`, and records the current contents of those that
+    /// need writing.
     ///
     /// # Errors
     /// Fails if [`Self::check_may_write`] rejects a file.
@@ -177,8 +178,8 @@ impl ChangeRecord {
                         // Somebody has edited the file since the last run, so an undo restores the
                         // edited contents.
                         entry.before = current;
-                        // The recorded permissions may be too wide for the edited contents, so an
-                        // undo must not apply them.
+                        // `entry.mode` has the permissions from before the edit. They may be too
+                        // wide for the edited contents, so an undo must not restore them.
                         entry.mode = None;
                     }
                     entry.after.clone_from(&file.text);
@@ -309,8 +310,8 @@ fn restore(
         record.files.drain(..).partition(is_kept);
     for entry in entries_to_undo {
         let current = FileRecord::read_current(root, &entry.path, entry.link)?;
-        // A missing file needs no undo, because it no longer points the runtime at the agent. A
-        // file may be missing because k3s deletes those that it has generated; see the module
+        // A missing file needs no undo, because it no longer points the runtime at the agent. For
+        // example, k3s deletes the configuration files that it has generated; see the module
         // `rancher`.
         if current == entry.before || current.is_none() {
             outcomes.push((entry, "unchanged"));

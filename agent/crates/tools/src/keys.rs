@@ -166,11 +166,12 @@ fn ca_certificate(
     key: &KeyPair,
     now: SystemTime,
 ) -> Result<String, rcgen::Error> {
-    let epoch = rcgen::date_time_ymd(1970, 1, 1);
-    let now = now.duration_since(UNIX_EPOCH).unwrap_or_default();
+    let unix_epoch = rcgen::date_time_ymd(1970, 1, 1);
+    let since_unix_epoch = now.duration_since(UNIX_EPOCH).unwrap_or_default();
     let mut params = CertificateParams::default();
-    params.not_before = epoch + now.saturating_sub(BACKDATE);
-    params.not_after = epoch + now + Duration::from_secs(u64::from(days) * 24 * 60 * 60);
+    params.not_before = unix_epoch + since_unix_epoch.saturating_sub(BACKDATE);
+    params.not_after =
+        unix_epoch + since_unix_epoch + Duration::from_secs(u64::from(days) * 24 * 60 * 60);
     params.distinguished_name = DistinguishedName::new();
     params.distinguished_name.push(DnType::CommonName, name);
     // The default serial number is derived from the key. `--overwrite` keeps the key, but two
@@ -204,7 +205,8 @@ fn name_constraints(hosts: &[HostPattern]) -> NameConstraints {
             }
             Err(_) => {
                 has_names = true;
-                // A name also covers its subdomains. No narrower constraint exists.
+                // This constraint also permits the host's subdomains. X.509 has no constraint for
+                // exactly one DNS name.
                 GeneralSubtree::DnsName(host.clone())
             }
         };

@@ -22,7 +22,8 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 pub const RESPONSE_BYTES_MAX: usize = 1 << 20;
 
 /// Returns the URL at which to request a token without a scope, if the response has a Bearer
-/// challenge. Such a token gives access to no repository, and only proves the credentials.
+/// challenge. Such a token gives access to no repository, and only shows that the token service
+/// accepts the credentials.
 #[must_use]
 pub fn url_without_scope(response_headers: &HeaderMap) -> Option<Uri> {
     realm_url(&challenge_parameters(response_headers)?, &["service"])

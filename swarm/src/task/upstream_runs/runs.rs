@@ -1,7 +1,8 @@
 //! Starts, continues and ends runs, which are the range requests to the upstream.
 //!
-//! A pull records its measurements of the upstream in `upstream.sample`, from where the node
-//! collects them. `upstream.advice` has what the node has learnt from the samples of all its pulls.
+//! A pull records its measurements of the upstream in `upstream_runs.sample`, from where the node
+//! collects them. `upstream_runs.advice` has what the node has learnt from the samples of all its
+//! pulls.
 
 use std::time::{Duration, Instant};
 
@@ -20,7 +21,7 @@ use crate::{run_length, scatter, times};
 const USELESS_LEASE_RETRY: Duration = times::GONE;
 
 /// Replaces `USELESS_LEASE_RETRY` for a pull that wants only some ranges of its blob. Such a pull
-/// often gets useless leases while its reader waits.
+/// often gets useless leases, and a long delay after each would hold up its reader.
 const PARTIAL_READ_RETRY: Duration = times::PULSE;
 
 impl Downloader {
@@ -66,8 +67,9 @@ impl Downloader {
         now
     }
 
-    /// Counts a fetched piece. A pull without neighbours may ask the home for its next lease
-    /// (PullPiece) immediately, since no peer has to take its pieces first.
+    /// Adds a fetched piece to the measurements of the upstream. A pull without neighbours may ask
+    /// the home for its next lease (PullPiece) immediately, since it need not first upload its
+    /// fetched pieces to a peer.
     pub(in crate::task) fn record_fetched(&mut self, run: RunId, piece: PieceIndex, now: Instant) {
         self.measure_run(run, now);
         self.upstream_runs.sample.bytes += u64::from(self.geometry.piece_length(piece));
@@ -93,6 +95,7 @@ impl Downloader {
         let Some(time_per_piece) = elapsed.checked_div(pieces_after_first) else {
             return;
         };
+        // The wait for the first piece includes its transfer, which is subtracted.
         let time_to_first_byte =
             first_piece_at.saturating_duration_since(run.started_at + time_per_piece);
         let bytes = u64::from(pieces_after_first) * u64::from(self.geometry.piece_size().bytes());
@@ -124,8 +127,9 @@ impl Downloader {
                 && run.is_wanted(self.pieces.unwanted())
             {
                 // A run without a lease, unless it is a hedge or a tail run, gets credit only while
-                // no home responds. It then gets credit even if no reader waits, since this node
-                // does not request the run's pieces from any peer.
+                // no home responds. It then gets credit even if no reader waits. This node asks no
+                // peer for a piece that a run covers, so the run's pieces would otherwise come from
+                // nowhere.
                 if run.lease.is_none() && !run.is_hedge_or_tail() && does_home_respond {
                     // The time without credit must not count as silence of the upstream.
                     run.last_active = now;
@@ -151,7 +155,8 @@ impl Downloader {
             // A former home gets no reports.
             let owes_no_report = !run.has_unreported_pieces
                 || run.lease.is_none_or(|(grantor, _)| Some(grantor) != home);
-            // The response reaches beyond the run if a new home's lease has shortened the run.
+            // If a new home's lease has shortened the run, the upstream's response is longer than
+            // the run, and must be stopped.
             if finished && run.extent == ResponseExtent::BeyondRun {
                 run.extent = ResponseExtent::Exact;
                 actions.push_back(Action::StopRun { run: *id });
@@ -207,9 +212,9 @@ impl Downloader {
             .collect();
         for run in dead {
             tracing::debug!(task = %self.id, ?run, "the registry is silent");
-            let switches_credentials = false;
+            let has_other_credentials = false;
             self.upstream_runs
-                .record_failure(run, ErrorClass::Down, switches_credentials, now);
+                .record_failure(run, ErrorClass::Down, has_other_credentials, now);
             self.actions.push_back(Action::StopRun { run });
         }
     }

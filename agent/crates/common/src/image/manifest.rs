@@ -1,11 +1,12 @@
 //! Parses image manifests and indexes, in the formats of OCI and Docker.
 //!
 //! Most registries are written in Go, whose JSON parser ignores case and so reads the key `URLs` as
-//! `urls`. Somebody who pushes an image could use that to make the agent see a blob in a manifest
-//! where the registry sees none. The agent lets whoever may read a manifest have its blobs, so the
-//! pusher would gain access to a private blob. Parsing therefore fails if a key that decides the
-//! manifest's content (`CONTENT_KEYS`) appears twice, or is capitalized differently than in the
-//! specification.
+//! `urls`. An attacker could push a manifest that lists another repository's private blob as a
+//! layer with `URLs`. The registry would take that layer for one that is stored elsewhere, and skip
+//! its check that the repository has the blob. The agent would see an ordinary layer. It lets
+//! whoever may read a manifest have its blobs, so the attacker would get the private blob. Parsing
+//! therefore fails if a key that decides the manifest's content (`CONTENT_KEYS`) appears twice, or
+//! is capitalized differently than in the specification.
 
 use std::fmt;
 use std::marker::PhantomData;

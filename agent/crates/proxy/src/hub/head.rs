@@ -76,8 +76,8 @@ impl HubRequest<'_> {
             {
                 file.redirects_to_storage = location.is_some_and(|url| !is_on_hub(&url));
                 // A redirect to the server that stores the file would give the client the bytes, so
-                // it counts as a grant. A small file needs no further check either, because its
-                // bytes come from the hub and not from the swarm.
+                // it counts as a grant. A small file needs no further check either: the agent gets
+                // its bytes from the hub with the client's credentials, and not from the swarm.
                 file.is_granted = file.redirects_to_storage || file.length < SWARM_FILE_BYTES_MIN;
                 if file.digest.is_none() && file.etag_as_digest().is_some() {
                     file.digest = self.digest_from_api(upstream_request, &file).await;
@@ -128,7 +128,8 @@ impl HubRequest<'_> {
 
     /// Asks the hub's API for a file's SHA-256, unless the cached result of an earlier HEAD has the
     /// same entity tag and a digest. An entity tag that looks like a SHA-256 need not be the
-    /// file's, because a third-party copy of the hub that sends the bytes itself may send any tag.
+    /// file's, because a third-party mirror of the hub may serve the file itself, with an entity
+    /// tag of its own.
     async fn digest_from_api(
         &self,
         upstream_request: &UpstreamRequest,
@@ -179,7 +180,8 @@ impl HubRequest<'_> {
     pub(super) async fn forward_undescribed(&self, head_response: UpstreamResponse) -> Outcome {
         let client_request = self.client_request;
         let forwarder = &self.services.forwarder;
-        // A refusal is attached to the failure, so that `Adapter::learn` can record it for outages.
+        // If the hub has refused the HEAD, that refusal is attached to the returned `Failure`, so
+        // that `Adapter::learn` can record it for outages.
         let refusal = self.refusal(&head_response);
         // A HEAD that has got a 401 or a 429 is not repeated as a GET, because the hub counts the
         // attempts with a bad token, and each request counts against its rate limit.

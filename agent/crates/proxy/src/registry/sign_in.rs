@@ -54,7 +54,8 @@ const PROMPT_FAILURE_TTL: Duration = Duration::from_secs(10);
 const SILENT_OR_UNUSABLE_TTL: Duration = Duration::from_secs(300);
 
 /// A token service that the agent cannot reach counts as down if any agent has reached it within
-/// this time. Otherwise it may be reachable only for clients.
+/// this time. Otherwise the service may be up, on a network that only clients can reach, so they go
+/// there directly.
 const KNOWN_REALM_TTL: Duration = Duration::from_secs(30 * 24 * 3600);
 
 /// The ways in which a client may have signed in. `NoSignIn` means that the registry has served it
@@ -199,8 +200,9 @@ async fn probe_realm(request: &RegistryRequest<'_>, realm: Server, url: Uri) -> 
                     monitor.record_baseline_if_due(&probe_target, &response);
                 }
                 // To recognise an outage, the agent needs a baseline of the registry's root too
-                // (see `outage::probe`). That probe is sent now, because a later one would occupy
-                // the connection that the client's pull needs.
+                // (see `outage::probe`). That probe is sent now, while the client still waits for
+                // its challenge. Later, the probe would occupy the connection to the registry just
+                // when the client's pull needs it.
                 if let Some(route_info) = request.route_info() {
                     let root_probe_timeout = started_at.elapsed() + ROOT_PROBE_MARGIN;
                     let root_probe = monitor.refresh_baseline(&route_info.upstream);
@@ -219,8 +221,9 @@ async fn probe_realm(request: &RegistryRequest<'_>, realm: Server, url: Uri) -> 
     Some(through_agent)
 }
 
-/// Returns whether a failure may come from the agent's HTTP proxy, because that proxy cannot reach
-/// `realm`. A proxy can respond in a server's place only over plain HTTP.
+/// Returns whether `response` may be an error of the forward proxy that the agent uses, sent
+/// because that proxy cannot reach `realm`. A proxy can respond in a server's place only over plain
+/// HTTP.
 fn may_be_from_proxy<B>(realm: &Server, response: &Response<B>) -> bool {
     error_class_of(response).is_some_and(ErrorClass::is_outage)
         && response.status() != StatusCode::TOO_MANY_REQUESTS
@@ -240,9 +243,9 @@ async fn has_any_agent_reached(request: &RegistryRequest<'_>, realm: &Server) ->
 }
 
 /// Returns whether a response shows that the agent cannot use a token service. Such a response is
-/// the refusal of a firewall or a proxy, or a redirect. A client sends its password on after a
-/// redirect only within one host, so the client would drop the password if the redirect came from
-/// the agent's realm.
+/// the refusal of a firewall or a proxy, or a redirect. A client keeps its password across a
+/// redirect only within one host. If the agent's realm passed the redirect on, it would lead from
+/// the agent to another host, and the client would drop the password.
 fn is_unusable_for_agent<B>(response: &Response<B>) -> bool {
     let content_type = response.headers().get(CONTENT_TYPE);
     let is_json =
@@ -261,7 +264,8 @@ pub(super) async fn respond_in_outage(
     request: &RegistryRequest<'_>,
     policy: WhenRegistryDown,
 ) -> Option<Outcome> {
-    // An empty list of challenges leads to a 200.
+    // An empty list of challenges leads to a 200. If images have another source than the registry,
+    // the root gets a 200 rather than a failure, so that the client goes on to ask for its image.
     let challenges = match request.path.resource {
         Resource::Root => challenges_for_root(request, policy)
             .await
@@ -334,6 +338,8 @@ async fn challenges_for_root(
                 (false, false, false) => return None,
                 (true, false, false) => None,
                 (false, true, false) => basic_challenge(),
+                // This client needs no challenge, because the credentials that it already sends
+                // have been accepted.
                 (true, ..) if has_other_accepted_credentials(request).await => None,
                 // A Bearer challenge leads the client to a substitute token, which the agent issues
                 // itself (see `crate::realm`). That challenge suits every other combination of
@@ -342,8 +348,9 @@ async fn challenges_for_root(
             })
         }
     };
-    // The policy `allow` serves any client. Any client can get a substitute token, which still
-    // works once the registry is back.
+    // The policy `allow` serves any client, and any client can answer a Bearer challenge of the
+    // agent. That challenge leads to a substitute token, which still works once the registry is
+    // back.
     if policy == WhenRegistryDown::Allow && !challenges.is_empty() {
         return Some(Vec::from_iter(generate_challenge(
             request,

@@ -2,8 +2,8 @@
 //! 200 of them at once. A queued range is pulled once it gets a *slot*.
 //!
 //! If all ranges were pulled concurrently, each would take as long as all together. A busy node
-//! would then take its peers for too slow, and turn to the upstream. The client can wait, because
-//! it gets heartbeats, which are interim responses that keep it from timing out
+//! would then conclude that its peers are too slow, and fetch from the upstream instead. The client
+//! can wait, because it gets heartbeats, which are interim responses that keep it from timing out
 //! (`listener::heartbeat`). Each *signer*, the access key in a request's signature, has its own
 //! queue, so that one user cannot block another.
 
@@ -14,23 +14,23 @@ use darter_common::table::LruTable;
 use tokio::sync::Semaphore;
 use tokio_util::task::AbortOnDropHandle;
 
-/// The limit on the queues. Beyond it, the queue of the least recently seen signer is forgotten,
-/// and that signer's next range starts a new one.
+/// The limit on the number of queues. Beyond it, the queue of the least recently seen signer is
+/// forgotten, and that signer's next range starts a new one.
 const SIGNERS_MAX: usize = 256;
 
-/// The ranges of one signer that are pulled at a time: 128 MiB at the client's default range size
-/// of 8 MiB.
+/// The limit on the ranges of one signer that are pulled at a time. They add up to 128 MiB at the
+/// client's default range size of 8 MiB.
 const SIGNER_SLOTS: usize = 16;
 
-/// The ranges of all signers that are pulled at a time, in addition to one range per signer. The
-/// limit per signer is not enough, because with temporary credentials every process is a signer of
-/// its own.
+/// The limit on the ranges of all signers that are pulled at a time. A range that is its signer's
+/// only one does not count. The limit per signer is not enough, because with temporary credentials
+/// every process is a signer of its own.
 const NODE_SLOTS: usize = 3 * SIGNER_SLOTS;
 
 /// The longest time that a range occupies its slot, so that a client that stops reading blocks
 /// nobody for long. The range itself goes on without the slot. A node accepts 256 ranges at a time
-/// (`s3::CONCURRENT_RANGES_MAX`). If one signer has all of them, the last one waits 150 s at most,
-/// and the heartbeats keep the client from timing out for that long.
+/// (`s3::CONCURRENT_RANGES_MAX`). If one signer has all of them, the last one waits 150 s at most
+/// (15 rounds of 16 ranges), and the heartbeats keep the client from timing out for that long.
 const SLOT_TTL: Duration = Duration::from_secs(10);
 
 pub(super) struct RangeQueues {

@@ -17,8 +17,9 @@ use crate::pull::piece_ranges::wanted_by_any_reader;
 
 impl PullIo {
     /// Tells the readers which of the pieces that they wait for are unlikely to come from either
-    /// the upstream or a peer. Also notifies them if they wait only for the end of a rate limit,
-    /// which their clients would meet without the agent too.
+    /// the upstream or a peer. Also notifies the readers if only the upstream's rate limit delays
+    /// them, and their clients would meet that limit without the agent too. In both cases a reader
+    /// may then fail early.
     pub(super) fn publish_unavailable_pieces(&self, node: &Node) {
         if let Some(pull) = node.pull_of(&self.id().task) {
             let awaited = Vec::from_iter(self.readers.positions.values().copied());
@@ -44,7 +45,8 @@ impl PullIo {
                 downloader.handle_reader_gone(*id, now);
             }
         }
-        let prefetching = self.pull_handle().has_background_fetch();
+        // A *background fetch*, such as a prefetch, keeps the pull running without a reader.
+        let has_background_fetch = self.pull_handle().has_background_fetch();
         let piece_count = downloader.geometry().pieces();
         let wanted_by_each = current_readers.values().map(|reader| &reader.wanted);
         let wanted = wanted_by_any_reader(piece_count, wanted_by_each);
@@ -55,7 +57,7 @@ impl PullIo {
             self.readers.whole_blob_wanted_until = Some(now + times::TIMEOUT);
         }
         let had_readers = !self.readers.positions.is_empty();
-        if prefetching
+        if has_background_fetch
             || self
                 .readers
                 .whole_blob_wanted_until
@@ -66,7 +68,8 @@ impl PullIo {
             downloader.set_wanted_pieces(None, now);
         } else if !current_readers.is_empty() || (had_readers && downloader.is_partial_read()) {
             // When the last reader of a range leaves, `wanted` is empty, so the pull fetches
-            // nothing more. That reader's client will request a different range next.
+            // nothing more. It need not finish the range, because that reader's client will request
+            // a different one next.
             self.pull_handle().blob.mark_wanted(wanted.as_ref());
             downloader.set_wanted_pieces(wanted, now);
         }
@@ -74,15 +77,20 @@ impl PullIo {
             .into_iter()
             .map(|(id, reader)| (id, reader.piece))
             .collect();
-        let previous_positions = self.readers.replace_all(positions, prefetching, now);
+        let previous_positions = self
+            .readers
+            .replace_all(positions, has_background_fetch, now);
         for (id, piece) in &self.readers.positions {
             if previous_positions.get(id) != Some(piece) {
                 downloader.handle_reader_waiting(*id, *piece, now);
             }
         }
-        // A prefetch without readers requests little from peers, which leaves the links to the
+        // A prefetch without readers requests little from peers, which leaves the bandwidth for the
         // blobs that clients are reading.
-        downloader.set_is_prefetch(prefetching && self.readers.positions.is_empty(), now);
+        downloader.set_is_prefetch(
+            has_background_fetch && self.readers.positions.is_empty(),
+            now,
+        );
     }
 }
 
