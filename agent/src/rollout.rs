@@ -34,6 +34,7 @@ async fn unscheduled_agent_pods() -> Result<Vec<Pod>, ApiError> {
 /// Lists the agents' pods that run on one node or are meant for it.
 pub(crate) async fn agent_pods_of_node(node: &str) -> Result<Vec<Pod>, ApiError> {
     let mut pods = unscheduled_agent_pods().await?;
+    // For a pod that is not scheduled yet, `pod.node` is the node that its affinity names.
     pods.retain(|pod| pod.node == node);
     pods.extend(kubernetes::pods(AGENT_LABELS, &format!("spec.nodeName={node}")).await?);
     Ok(pods)
@@ -54,8 +55,8 @@ fn age(at: Option<SystemTime>, now: SystemTime) -> Duration {
     age.unwrap_or_default()
 }
 
-/// Returns a pod of one `revision` of the DaemonSet. It was created long ago, so in the state
-/// `Assigned` it is on a lost node.
+/// Returns a pod of one `revision` of the DaemonSet. The pod is older than `KUBELET_REPORT_MAX`, so
+/// `is_on_lost_node` is true for it if `state` is `Assigned`.
 #[cfg(test)]
 fn test_pod(node: &str, revision: &str, state: PodState) -> Pod {
     Pod {

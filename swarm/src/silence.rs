@@ -33,13 +33,13 @@ pub(crate) struct SilenceEstimator {
     /// The second largest of the peers' longest gaps, counting one gap per peer. Two peers have
     /// thus had a gap of at least this length, so it extends all timeouts.
     second_longest_gap: Duration,
-    /// Peers that timed out as silent, each with the time of its last sign of life. A further sign
-    /// of life would show that they were alive.
+    /// Peers that timed out as silent, each with the time of its last sign of life. If such a peer
+    /// sends another, the timeout was a false alarm, and that time gives the length of the gap.
     timed_out: BTreeMap<NodeId, Instant>,
 }
 
 impl SilenceEstimator {
-    /// Records a sign of life from `peer` after it was overdue for `gap`. Returns whether any
+    /// Records a sign of life from `peer` that has ended a gap of length `gap`. Returns whether any
     /// timeout may have changed.
     pub(crate) fn record_gap(&mut self, peer: NodeId, gap: Duration, now: Instant) -> bool {
         let has_window_ended = self
@@ -52,8 +52,9 @@ impl SilenceEstimator {
         }
         let longest_so_far = self.recent.get(&peer).copied().unwrap_or_default();
         let is_full = longest_so_far.is_zero() && self.recent.len() >= PEERS_MAX;
-        // A gap below `PULSE`, the interval of the checks for silence, is normal. One above `GONE`
-        // means a stalled peer rather than congestion, and all work with it has been abandoned.
+        // A gap below `PULSE`, the interval of the checks for silence, is normal. A gap above
+        // `GONE` means a stalled peer rather than congestion, and all work with that peer has been
+        // abandoned by then.
         if gap < times::PULSE || gap > times::GONE || gap <= longest_so_far || is_full {
             return has_window_ended;
         }
@@ -130,12 +131,11 @@ mod tests {
     fn one_slow_peer_extends_its_timeout_and_two_extend_all() {
         let mut estimator = SilenceEstimator::default();
         let now = Instant::now();
-        // A gap this short is normal, and leaves the timeout at its minimum.
         estimator.record_gap(peer(1), Duration::from_millis(100), now);
         assert_eq!(
             estimator.timeout(peer(1), MIN_TIMEOUT),
             MIN_TIMEOUT,
-            "that is everyday"
+            "a gap of 100 ms plus half is still below the minimum"
         );
         estimator.record_gap(peer(1), Duration::from_secs(1), now);
         assert_eq!(
@@ -145,7 +145,7 @@ mod tests {
         assert_eq!(
             estimator.timeout(peer(2), MIN_TIMEOUT),
             MIN_TIMEOUT,
-            "it says nothing of others"
+            "the gaps of one peer do not extend the timeouts of others"
         );
         estimator.record_gap(peer(2), Duration::from_millis(400), now);
         assert_eq!(
@@ -162,21 +162,21 @@ mod tests {
     fn extended_timeouts_are_bounded_and_expire() {
         let mut estimator = SilenceEstimator::default();
         let mut now = Instant::now();
-        // A gap this long means that the peer has stalled, and is ignored.
         estimator.record_gap(peer(1), times::GONE * 2, now);
         assert_eq!(
             estimator.timeout(peer(1), MIN_TIMEOUT),
             MIN_TIMEOUT,
-            "it stood still"
+            "a gap this long means that the peer has stalled, and is ignored"
         );
         estimator.record_gap(peer(1), times::GONE, now);
         assert_eq!(estimator.timeout(peer(1), MIN_TIMEOUT), times::GONE);
         assert_eq!(
             estimator.timeout(peer(1), times::GONE * 2),
             times::GONE * 2,
-            "never less than was asked for"
+            "`min_timeout` applies even if it is above `GONE`"
         );
-        // Only `record_gap` starts a new window, so another peer has to have gaps.
+        // Only `record_gap` starts a new window, so the gaps of peer 9 serve to expire that of peer
+        // 1.
         for _ in 0..3 {
             now += times::FORGET_AFTER;
             estimator.record_gap(peer(9), times::PULSE, now);

@@ -1,5 +1,5 @@
-//! Logging to stderr or a file, one line per event. [`journal`] adds priorities for systemd's
-//! journal, and `plain` escapes untrusted text.
+//! Logging to stderr or a file, one line per event. [`journal`] adds a syslog priority to each line
+//! for systemd's journal, and `plain` escapes untrusted text.
 
 pub mod journal;
 mod plain;
@@ -60,8 +60,8 @@ impl LogHandle {
         Ok(line_layer(file).and_then(filter).boxed())
     }
 
-    /// Logs to `output` from now on, beginning with a warning for each word of the filter in
-    /// `config` that may be a mistyped level.
+    /// Logs to `output` from now on. Then warns of each word in the log filter of `config` that may
+    /// be a mistyped level, such as `degub`.
     pub(super) fn set(&self, output: LogOutput, config: &Config) {
         if let Err(error) = self.0.reload(output) {
             tracing::error!(%error, "the log could not be changed");

@@ -23,7 +23,8 @@ const MESSAGE_CHARS_MAX: usize = 500;
 /// What is wrong with the agent's pod on one node.
 #[derive(Clone)]
 pub(crate) struct PodProblem {
-    /// The node's address, by which the other agents may know it.
+    /// The node's address. `darter status` matches the problem to a member by this address if that
+    /// member has never sent its node's name.
     pub(crate) host_ip: Option<IpAddr>,
     /// A description that begins with the pod's name.
     pub(crate) text: String,
@@ -84,11 +85,11 @@ fn describe_crash(pod: &Pod, crash: &Crash) -> String {
     let Pod {
         name, namespace, ..
     } = pod;
-    let words = Vec::from_iter(crash.message.split_whitespace()).join(" ");
-    let message = if words.is_empty() {
+    let one_line = Vec::from_iter(crash.message.split_whitespace()).join(" ");
+    let message = if one_line.is_empty() {
         String::new()
     } else {
-        format!(": {words:.MESSAGE_CHARS_MAX$}")
+        format!(": {one_line:.MESSAGE_CHARS_MAX$}")
     };
     format!(
         "{name} has crashed ({}, exit code {}){message}. If an upgrade has caused this, roll it \
@@ -164,7 +165,8 @@ mod tests {
                 new(PodState::Unschedulable),
                 "kubectl -n kube-system delete pod a-old",
             ),
-            // The test's pods were created an hour ago, and no kubelet has reported on this one.
+            // `problem_of_node_a` checks the pods an hour after their creation. `Assigned` means
+            // that no kubelet has reported on the pod in that time.
             (new(PodState::Assigned), "kubelet does not respond"),
         ] {
             let problem = problem_of_node_a(&[old.clone(), pod]);

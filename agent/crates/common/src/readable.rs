@@ -68,7 +68,8 @@ pub fn sanitized_and_indented(text: &str) -> String {
 /// Serialises JSON, escaping the characters that [`sanitized`] replaces. The text still parses to
 /// the same value.
 pub fn sanitized_json(data: &serde_json::Value) -> String {
-    // Hidden characters occur only inside strings, and none needs a UTF-16 surrogate pair.
+    // In compact JSON, hidden characters occur only inside strings, where an escape is valid. All
+    // of them are below U+10000, so one `\uXXXX` suffices for each.
     let escaped = |c: char| {
         if is_hidden(c) {
             format!("\\u{:04x}", u32::from(c))

@@ -3,8 +3,9 @@
 //! may serve the item.
 //!
 //! A request is *proxied* if its client uses the agent as an HTTP proxy. It then has an absolute
-//! URL, or arrives in an intercepted tunnel. Any other request has only a path, and is for an
-//! endpoint, the agent's realm, a mirrored server or an S3 store.
+//! URL, or arrives in an intercepted tunnel. Any other request has only a path. It is for an
+//! endpoint, a mirrored server, an S3 store, or the *agent's realm*, which is the agent's own token
+//! service.
 //!
 //! | module | purpose |
 //! |---|---|
@@ -12,7 +13,8 @@
 //! | `mesh` | removes the headers that a service mesh adds |
 //! | `mirror` | finds the registry that a mirror's client means, and its pull-through cache |
 //! | `rules` | the operator's rules on which URLs the swarm serves, and which are rewritten |
-//! | `s3`, `stores` | parse a request for an S3 store; the configured S3 stores |
+//! | `s3` | parses a request for an S3 store |
+//! | `stores` | the configured S3 stores |
 //! | `node_credentials` | the node's client certificate, identity and registry passwords |
 //! | `sealed_urls` | URLs that carry a client's encrypted credentials |
 //! | `forget` | finds the repositories in which to forget a tag, when the operator asks for that |
@@ -83,7 +85,7 @@ pub(crate) struct RequestIdentifier {
     mirror_port_upstreams: Vec<HostPattern>,
     /// Decrypts the credentials that the agent has encrypted (*sealed*) into a URL for a client.
     sealed_urls: SealedUrls,
-    /// The keys of the agent's own token service (its *realm*), and of the node's sealed passwords.
+    /// The keys of the agent's realm. They also decrypt the node's sealed registry passwords.
     realm_keys: Arc<RealmKeys>,
     outage_policies: PerRegistry<WhenRegistryDown>,
     pub(crate) credential_providers: Option<Arc<CredentialProviders>>,
@@ -150,12 +152,13 @@ impl RequestIdentifier {
         }
     }
 
-    /// Normalises a request's URL, and copies its headers out of the connection's buffer.
+    /// Normalises a request's URL. Also copies the request's headers, so that a cached header does
+    /// not keep the connection's whole read buffer alive.
     ///
-    /// A user name and password in the URL are removed, because the client would not send them to
-    /// the server without the agent either. An absolute URL that names the agent itself becomes a
-    /// path. A client writes such a URL if the agent is both its HTTP proxy and the server that it
-    /// asks, and AWS's C library does so even without a proxy.
+    /// A user name and password in the URL are removed, as they are by a client that contacts the
+    /// server directly. An absolute URL that names the agent itself becomes a path. A client writes
+    /// such a URL if the agent is both its HTTP proxy and the server that it asks. AWS's C library
+    /// writes one even without a proxy.
     pub(crate) fn normalize(&self, head: &mut Parts, inbound: &Inbound) {
         detach_from_read_buffer(&mut head.headers);
         let path = head.uri.path_and_query().map_or("", |path| path.as_str());
@@ -169,7 +172,7 @@ impl RequestIdentifier {
             (Some(scheme), Some(host)) => format!("{scheme}://{host}{path}").parse().ok(),
             _ => None,
         };
-        // `s3.is_agent` recognises any URL that names this listener, whatever it asks for.
+        // `s3.is_agent` recognises any URL that names this listener, even one that is not for S3.
         let is_for_other_server =
             |url: &Uri| inbound.intercepted_host.is_some() || !self.s3.is_agent(url, inbound);
         if let Some(url) = url
@@ -181,8 +184,9 @@ impl RequestIdentifier {
     }
 
     /// Parses a request. For a proxied pull from a registry that has a pull-through cache (`via`),
-    /// the second result is the same request to that cache. It is tried first, unless it has
-    /// `is_last_resort`. `hints` has what `darter get` has said about a file beyond its URL.
+    /// the second result is the same request to that cache. The cache is tried before the registry,
+    /// unless `is_last_resort` is set in that second result. `hints` has the details that
+    /// `darter get` sends about a file, such as its digest.
     pub(crate) fn identify(
         &self,
         mut head: Parts,
@@ -241,7 +245,8 @@ impl RequestIdentifier {
             None => (self.identify_by_path(request, inbound)?, None),
         };
         for request in iter::once(&mut client_request).chain(&mut via) {
-            // A preheat that fills the cache waits for a slow disk, so that its copy is stored.
+            // A preheat fills either the cache or a held folder. In the first case it waits for a
+            // slow disk, because a stream-only blob would leave nothing in the cache.
             request.waits_for_slow_disk = inbound.preheat_fills_cache;
             request.outage_policy = self
                 .outage_policies
@@ -252,10 +257,11 @@ impl RequestIdentifier {
             &client_request.contacted_server,
         );
         // Without a `realm_origin`, the client fetches its tokens from the registry's token
-        // service, and not from the agent's. One case is a proxied request (whose `link_map` is
-        // `None`) that a rule has sent to another registry, because that rule might not cover the
-        // client's other requests. The other case is a client that never gets a stale response, so
-        // that the agent need not recognise it in an outage.
+        // service, and not from the agent's. `realm_origin` is dropped in two cases:
+        // - A rule has sent a proxied request (whose `link_map` is `None`) to another registry.
+        //   That rule might not cover the client's other requests.
+        // - The client never gets a stale response, so the agent need not recognise it in an
+        //   outage.
         let is_redirected_by_rule = client_request.link_map.is_none()
             && client_request.named_server != client_request.contacted_server;
         let is_never_served_stale = client_request.outage_policy == WhenRegistryDown::Deny
@@ -283,11 +289,10 @@ impl RequestIdentifier {
 
     /// Decides whether the agent signs in for a request, and with whose credentials.
     ///
-    /// In a *delegation*, the agent signs in on somebody's behalf. Only two kinds of request can
-    /// get one. The first is the agent's own: that of a preheat, or one with which
-    /// `images::confirm` asks a registry for containerd's images. The second carries credentials
-    /// that an agent has sealed for this URL or server. Every other request keeps the client's
-    /// headers.
+    /// The agent signs in for only two kinds of request. The first kind is made by the agent
+    /// itself: for a preheat, or to ask a registry about an image that containerd already has
+    /// (`images::confirm`). The second kind carries credentials that an agent has sealed for this
+    /// URL or server. Every other request keeps the client's headers.
     fn choose_credentials(
         &self,
         client_request: &mut ClientRequest,
@@ -317,7 +322,8 @@ impl RequestIdentifier {
                 &mut client_request.upstream_request,
             );
         }
-        // The node's password comes last, because a client's own credentials take precedence.
+        // `sealed_password` is the node's registry password, which containerd sends as a header. It
+        // comes last, because a client's own credentials take precedence.
         if let Some(sealed) = sealed_password {
             node_credentials::use_sealed_password(&self.realm_keys, &sealed, client_request);
         }
@@ -358,9 +364,9 @@ impl RequestIdentifier {
                 let mut client_request = self.identify_mirrored(request, inbound)?;
                 // A client chooses its credentials by host name, which is the same for the agent's
                 // endpoints and its mirror. The credentials may thus be meant for an endpoint's
-                // upstream, and must then not reach the mirrored server. This is assumed for an
-                // endpoint whose URL the operator has set, and for every endpoint if the path
-                // begins with `/hf`. A request to a registry's API keeps its credentials.
+                // upstream, and must then not reach the mirrored server. The agent assumes that
+                // they are if the operator has set the URL of an endpoint, or if the path begins
+                // with `/hf`. A request to a registry's API always keeps its credentials.
                 let is_on_other_server = |endpoint: &Arc<Endpoint>| {
                     (endpoint.is_url_configured || has_hub_prefix)
                         && endpoint.server != client_request.contacted_server
@@ -407,8 +413,8 @@ impl RequestIdentifier {
         let target = self.realm_keys.verified_target(request.head.uri.path());
         let target = target.ok_or(Refusal::UnknownRealm)?;
         let registry = target.registry.clone();
-        let root = format!("{}/v2/", target.path_before_v2);
-        let url = registry.url(&root).ok_or(INVALID_PATH)?;
+        let api_root = format!("{}/v2/", target.path_before_v2);
+        let url = registry.url(&api_root).ok_or(INVALID_PATH)?;
         let link_map = None;
         let mut client_request = request.into_client_request(
             Item::TokenAtAgentRealm(target.into()),
@@ -452,7 +458,7 @@ impl RequestIdentifier {
         parse: Parser,
         inbound: &Inbound,
     ) -> Result<ClientRequest, Refusal> {
-        // At an endpoint, the client's description of the file is dropped.
+        // An endpoint ignores the details that `darter get` has sent about the file.
         request.hints = FileHints {
             is_from_darter_get: request.hints.is_from_darter_get,
             ..FileHints::default()
@@ -574,7 +580,7 @@ impl RequestIdentifier {
         };
         let rewritten_url =
             rewritten_url.map_err(|_| Refusal::Malformed("the URL cannot be rewritten"))?;
-        let via_request = RawRequest {
+        let raw_via_request = RawRequest {
             head: request.head.clone(),
             body: None,
             hints: request.hints.clone(),
@@ -591,7 +597,10 @@ impl RequestIdentifier {
         )?;
         self.classify(&mut client_request, &decision, inbound)?;
         let cache_url_and_links = cache_url_and_links.filter(|_| decision.redirect.is_none());
+        // `namespace` is the name by which the pull-through cache knows the registry.
         let namespace = self.mirror.pull_through_namespace(&named_server);
+        // Unlike `via` below, this is set for a push too. After a push, the agent must also forget
+        // the digest to which the pull-through cache has resolved the pushed tag.
         client_request.pull_through_cache_request =
             cache_url_and_links
                 .as_ref()
@@ -607,7 +616,7 @@ impl RequestIdentifier {
             _ => return Ok((client_request, None)),
         };
         let mut via =
-            via_request.into_client_request(Item::Other, named_server, url, Some(links))?;
+            raw_via_request.into_client_request(Item::Other, named_server, url, Some(links))?;
         self.classify(&mut via, &decision, inbound)?;
         via.anonymize();
         // This lets the agent get an anonymous token, which `anonymize` alone does not allow.
@@ -657,11 +666,13 @@ impl RequestIdentifier {
             && !client_request.hints.is_from_darter_get
             && asks_for_token(url, decision.shares_files);
         client_request.item = match (registry_path, hub) {
+            // A token service may have a path in the registry's API, such as `/v2/token`.
             (Some(path), _) if path.resource != Resource::Other || !is_token_request => {
                 Item::Registry(path)
             }
             _ if is_token_request => Item::TokenAtRegistryRealm,
-            // A preheat resolves a branch with a HEAD, whose response is saved too.
+            // A preheat asks the hub for a branch's commit with a HEAD. That response must be saved
+            // for an outage too, so this arm takes any method.
             (_, Some(hub)) if inbound.is_preheat => Item::Hub(hub.clone()),
             _ if !client_request.is_get() => Item::Other,
             (_, Some(hub)) => Item::Hub(hub.clone()),
@@ -679,10 +690,11 @@ impl RequestIdentifier {
             MissReason::Unruled
         };
         client_request.configured_bypass = (!may_use_swarm).then_some(reason);
-        // The setting `credentials_file` has the agent's own password at a pull-through cache. A
-        // client that names that cache itself must get the cache's challenge at the API's root
-        // (`/v2/`), so the password does not apply there. If the client has named the registry
-        // behind the cache, `identify_mirrored` allows the password at the root too.
+        // The setting `credentials_file` names a file with the agent's own password for a
+        // pull-through cache. A client that names that cache itself must get the cache's challenge
+        // at the API's root (`/v2/`), so the password is not used for that path. If the client has
+        // named the registry behind the cache, `identify_mirrored` allows the password for `/v2/`
+        // too.
         if client_request
             .registry_resource()
             .is_some_and(|resource| *resource != Resource::Root)

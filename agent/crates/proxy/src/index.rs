@@ -59,6 +59,7 @@ impl Adapter for IndexRequest<'_> {
                 self.check_link(required_link).await?;
             }
             if !client_request.is_get() {
+                // The swarm serves only GETs, so this request does not count as a miss.
                 let miss_reason = None;
                 let reply = self
                     .services
@@ -133,7 +134,8 @@ impl<'a> IndexRequest<'a> {
     }
 
     /// Checks that the index links to the package's server, by reading the page with the client's
-    /// credentials. Without this check, a pod could reach any host through the agent.
+    /// credentials. Without this check, a client that is not known to be on this machine, such as a
+    /// pod, could reach any host through the agent.
     async fn check_link(&self, required_link: &RequiredLink) -> Result<(), Failure> {
         let mut request = required_link.page.clone();
         let headers = &mut request.headers;
@@ -141,7 +143,8 @@ impl<'a> IndexRequest<'a> {
         headers.insert(ACCEPT, HeaderValue::from_static(PAGE_MEDIA_TYPES));
         headers.insert(ACCEPT_ENCODING, HeaderValue::from_static("gzip"));
         // No client gets this page, so its links get an empty string as the agent's origin. The
-        // reply has `ServedFrom::NotSwarmContent` only if it is a page that is being rewritten.
+        // reply has `ServedFrom::NotSwarmContent` if it is a page whose links are being rewritten.
+        // Any other reply, such as a redirect, is a bypass and has no links to record.
         match self.fetch_and_rewrite_page(request, "").await {
             Ok(reply) if reply.served_from == ServedFrom::NotSwarmContent => {
                 let mut page = Limited::new(reply.response, SEARCHED_BYTES_MAX);
@@ -202,13 +205,16 @@ impl<'a> IndexRequest<'a> {
         );
         let response = forwarder.require_success(upstream_response)?;
         let media_type: String = list_elements(response.headers(), &CONTENT_TYPE).collect();
+        // A 304 has no body, but `edit_entries` must still adjust its headers to the rewritten page
+        // that the client has cached.
         let response = match page {
             Some(mut page)
                 if media_type.contains("json") || response.status() == StatusCode::NOT_MODIFIED =>
             {
-                // JSON of any media type but that of PEP 691 may include a project's description,
-                // which whoever uploaded the project has written. So the servers that such a page
-                // links to are not added to `hosts`, apart from the index's own.
+                // Only JSON with the media type of PEP 691 is a plain list of files. Other JSON may
+                // include a project's description, which the project's uploader has written. So the
+                // servers that such a page links to are not added to `hosts`, apart from the
+                // index's own server.
                 page.has_user_text = !media_type.contains("vnd.pypi.simple");
                 // In `{"files": [{...}]}`, each file lies inside one object and one array.
                 let file_depth = 2;

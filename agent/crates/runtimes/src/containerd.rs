@@ -3,8 +3,8 @@
 //!
 //! - `settings` reads containerd's configuration. `lookup` has the directories in which containerd
 //!   looks for `hosts.toml`, and `system` finds them for the host's own containerd.
-//! - `mirror_entry` plans one registry's `hosts.toml`. `unnamed` covers the registries that neither
-//!   the arguments nor the agent's configuration name.
+//! - `mirror_entry` plans one registry's `hosts.toml`. `unnamed` covers the registries that are
+//!   named neither in the arguments of `darter node configure` nor in the agent's configuration.
 //! - `credentials` passes containerd's registry credentials to the agent, and `fallback` tells the
 //!   agent when containerd would not fall back to a registry.
 //! - `blobs` lets the agent read containerd's blobs.
@@ -55,7 +55,8 @@ const MICROK8S_ARGS_DIR: &str = "/var/snap/microk8s/current/args";
 
 /// Plans the files for containerd.
 pub(super) fn plan(setup: &RuntimeSetup<'_>) -> anyhow::Result<RuntimePlan> {
-    // Talos and Bottlerocket generate containerd's files, so those are only checked.
+    // Talos and Bottlerocket generate containerd's files. On those systems, the plan only checks
+    // the files, and writes none.
     if let Some(plan) = managed::plan(setup) {
         return Ok(plan);
     }
@@ -100,6 +101,8 @@ fn plan_mirror_files(
     flavour: ContainerdFlavour,
 ) -> anyhow::Result<RuntimePlan> {
     let root = &setup.root;
+    // `lookup.folders` has the directories in which containerd looks for `hosts.toml` files (its
+    // setting `config_path`). If the list is empty, containerd reads no such file.
     let (mut lookup, settings) = match flavour {
         ContainerdFlavour::K3s | ContainerdFlavour::Rke2 => {
             let file = rancher::generated_folder(flavour).join("config.toml");
@@ -118,9 +121,9 @@ fn plan_mirror_files(
     let mut plan = RuntimePlan::default();
     let mut hosts_toml_registries = setup.registries.clone();
     if matches!(flavour, ContainerdFlavour::K3s | ContainerdFlavour::Rke2) {
-        // `registries.yaml` cannot pass credentials to the agent. So registries with credentials
-        // get a `hosts.toml` below, if containerd reads any. The module `rancher`, which handles
-        // k3s and RKE2, puts the others into `registries.yaml`.
+        // `registries.yaml` cannot pass credentials to the agent. So a registry with credentials
+        // gets a `hosts.toml` below, provided that containerd reads such files. The module
+        // `rancher`, which handles k3s and RKE2, puts the other registries into `registries.yaml`.
         let needs_hosts_toml = |host: &HostPort| {
             !lookup.folders.is_empty()
                 && lookup
@@ -141,7 +144,6 @@ fn plan_mirror_files(
         }
         plan = rancher::plan(setup, flavour, &yaml_registries)?;
     }
-    // `lookup.folders` has the directories of `config_path`, where containerd reads `hosts.toml`.
     if !lookup.folders.is_empty() {
         // A registry that cannot be configured goes into `plan.refused`, and the others are still
         // configured.
@@ -163,7 +165,8 @@ fn plan_mirror_files(
         .extend(rancher::regeneration_warnings(flavour, &plan.files));
     // Some snapshotters fetch layers themselves, and ignore the mirrors.
     snapshotter::add_findings_to_plan(root, &settings, &mut plan);
-    // The plan also lists the TLS certificates that containerd has for registries.
+    // The plan also lists containerd's TLS certificates for registries, so that the agent can trust
+    // the same CAs.
     plan.tls
         .add_from_hosts_folders(root, &lookup.folders, &setup.registries);
     for (host, tls) in settings.tls() {
@@ -179,8 +182,8 @@ fn plan_mirror_files(
 }
 
 /// Returns the directories in which the containerd of k0s looks for `hosts.toml`, and its settings.
-/// Without a `config_path`, the files go where the documentation of k0s puts them, and the operator
-/// is told to set it.
+/// Without a `config_path`, the `hosts.toml` files go where the documentation of k0s puts them, and
+/// the operator is told to set `config_path`.
 fn k0s_lookup(setup: &RuntimeSetup<'_>) -> anyhow::Result<(HostsLookup, ContainerdSettings)> {
     // k0s merges the drop-ins in the order of their names, so the last one takes precedence.
     let mut files = vec![K0S_CONFIG_FILE.into()];
@@ -195,16 +198,16 @@ fn k0s_lookup(setup: &RuntimeSetup<'_>) -> anyhow::Result<(HostsLookup, Containe
     }
     let config_path_to_be_set = true;
     settings.check_no_conflict_with_hosts_toml(config_path_to_be_set)?;
-    // `setup.containerd_version` is containerd's release, as (major, minor, patch). `version` is
-    // the version of the configuration format that this release uses.
-    let (version, plugin) = match setup.containerd_version {
+    // `setup.containerd_version` is containerd's release, as (major, minor, patch). containerd 1.x
+    // has version 2 of the configuration format, and later releases have version 3.
+    let (format_version, plugin) = match setup.containerd_version {
         Some((..=1, ..)) => (2, PLUGIN_V2),
         _ => (3, PLUGIN_V3),
     };
     let problem = Problem::new(
         "k0s sets no config_path".to_owned(),
         format!(
-            "write these lines into {K0S_DROP_INS}/registry.toml:\nversion = {version}\n\
+            "write these lines into {K0S_DROP_INS}/registry.toml:\nversion = {format_version}\n\
              [plugins.\"{plugin}\".registry]\nconfig_path = \"{K0S_DROP_INS}/certs.d\"\n\
              then {K0S_RESTART}"
         ),

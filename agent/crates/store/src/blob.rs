@@ -31,6 +31,7 @@ use crate::context::StoreContext;
 /// Holding an `Arc<Blob>` prevents eviction. Pulls, uploads and each
 /// [`BlobReader`](crate::read::BlobReader) hold one. The store's own reference does not count.
 pub struct Blob {
+    /// Unlike `task`, this changes if the blob is removed and then created again.
     pub(super) id: BlobId,
     task: TaskId,
     pub(crate) geometry: Geometry,
@@ -40,17 +41,17 @@ pub struct Blob {
     /// The channel for progress updates. It is created for the first subscriber, because it is
     /// large and most cached blobs never get one.
     progress: OnceLock<watch::Sender<BlobProgress>>,
-    /// The open files, while they are in use. This mutex is never locked during a write to the
-    /// disk.
+    /// The blob's data file and journal, which stay open only while they are in use. This mutex is
+    /// never locked during a write to the disk.
     pub(super) files: Mutex<Weak<BlobFiles>>,
-    /// Locked while a piece is written, because the kernel serialises writes to a file and makes
-    /// other writers spin. Also locked while a corrupt piece is *dropped* from the blob, so that
-    /// the piece is not rewritten before its record is erased. Code that replaces the blob's files
-    /// or shrinks its reservation of space locks it too.
+    /// Locked while a piece is written. The kernel serialises the writes to a file anyway, but
+    /// makes the waiting threads spin. Also locked while a corrupt piece is *dropped* (removed from
+    /// the blob), so that the piece is not written again before its old record is erased. Code that
+    /// replaces the blob's files or shrinks its reservation of space takes this lock too.
     ///
-    /// The map has the dropped pieces with their former digests, where those are known. A rewrite
-    /// compares the new digest with the former one to decide whether `changed_piece_count` must
-    /// grow.
+    /// The map has the dropped pieces with their former digests, where those are known. When such a
+    /// piece is written again, `changed_piece_count` grows unless its digest is known to be the
+    /// same.
     pub(super) write_lock: Mutex<BTreeMap<PieceIndex, Option<PieceDigest>>>,
     /// How many dropped pieces were replaced with bytes that differ, or may differ.
     pub(crate) changed_piece_count: AtomicU64,
@@ -142,8 +143,8 @@ impl Blob {
     }
 
     /// Returns what members have signed about the stored pieces, or nothing if the journal cannot
-    /// be read. A poisoned blob has no files. The first call for it returns the statements that
-    /// were saved when it was poisoned, and later calls return nothing.
+    /// be read. A poisoned blob has no journal any more, so its statements were saved in memory.
+    /// The first call for such a blob returns them, and later calls return nothing.
     ///
     /// Blocks the thread to read the journal. It is meant for the rare case in which a blob is
     /// wrong, and the caller must find the member that is to blame.
@@ -201,8 +202,8 @@ impl Blob {
     /// Stores a piece and makes it readable. Returns `false` if it was already stored. Concurrent
     /// calls are allowed for any pieces.
     ///
-    /// The caller must have verified a signature for `proof`. The piece may be stored even if the
-    /// future is dropped.
+    /// The caller must have verified the signature of `proof`, or that of a voucher which covers
+    /// `proof`. The piece may be stored even if the future is dropped.
     ///
     /// # Errors
     /// [`StoreError::ProofMismatch`] or [`StoreError::NoSuchPiece`] if the sender is at fault.

@@ -25,7 +25,7 @@ pub(super) struct PodProblems {
 }
 
 impl PodProblems {
-    /// Reads the problems of the pods on `node`, or without a `node` of all agent pods. Does
+    /// Reads the problems of the agent pods on `node`, or on all nodes if `node` is `None`. Does
     /// nothing within `REFRESH_INTERVAL` of the last read.
     pub(super) async fn refresh(&mut self, node: Option<&str>) {
         if self

@@ -21,10 +21,12 @@ pub(super) struct ZoneState {
     holder_counts: Vec<u32>,
     /// The pieces that are on their way into the zone.
     pub(super) imports: BTreeMap<PieceIndex, Import>,
-    /// When a reader in the zone last waited too long for a piece that only spared holders had.
-    /// While only a few members have the whole blob, the home *spares* them: if they send a piece
-    /// to one member anyway, other zones import it from that member (`exporters`). For
-    /// `times::GONE` after the reader's wait, the zone may import from the spared holders too.
+    /// When a reader in the zone last waited too long for a piece that only spared holders had. For
+    /// `times::GONE` after that, the zone may import from the spared holders too.
+    ///
+    /// While fewer members have the whole blob than there are zones, the home *spares* the uplinks
+    /// of those holders. They then do not export a piece that another member has or is about to get
+    /// (see the module `exporters`).
     pub(super) reader_starved_at: Option<Instant>,
 }
 
@@ -45,7 +47,8 @@ pub(super) struct ZoneRequest<'a> {
     /// The caller.
     pub(super) from: NodeId,
     pub(super) request: &'a PullPieceRequest,
-    /// The members that `from` cannot get pieces from.
+    /// The members that the home must not name to `from`: `from` itself, the members that it has
+    /// complained about, and those that the home has banned.
     pub(super) distrusted: &'a BTreeSet<NodeId>,
     /// The zone of `from`.
     pub(super) zone: Zone,
@@ -114,8 +117,8 @@ impl Zones {
         }
     }
 
-    /// Returns the pieces that members of `zone` have. Some of those members do not count:
-    /// `ignored` has the pieces of each of them.
+    /// Returns the pieces that at least one member of `zone` has, not counting the members that the
+    /// caller wants to ignore. `ignored` has one bitmap for each such member, with its pieces.
     pub(super) fn pieces_in_zone(
         &self,
         zone: Zone,
@@ -128,7 +131,7 @@ impl Zones {
             let piece = PieceIndex(index);
             let holders = *holders as usize;
             let ignored_holders = || ignored.iter().filter(|have| have.contains(piece)).count();
-            // The first comparison only saves the work of the second.
+            // If the first comparison is true, so is the second, which is slower to compute.
             if holders > ignored.len() || holders > ignored_holders() {
                 in_zone.insert(piece);
             }

@@ -24,8 +24,8 @@ const REPEAT_INTERVAL_MAX: Duration = Duration::from_secs(24 * 60 * 60);
 pub struct AloneStatus {
     /// The time at which this node started, or lost its last peer.
     pub since: Instant,
-    /// The bootstrap addresses, which this node contacts to join the cluster. Gossip probes a few
-    /// at a time.
+    /// The bootstrap addresses, which this node contacts to join the cluster. It contacts only a
+    /// few of them at a time.
     pub bootstrap_addresses: BTreeSet<SocketAddr>,
     /// The configured discovery sources that yield no address.
     pub empty_sources: Vec<String>,
@@ -198,7 +198,7 @@ mod tests {
         assert_eq!(
             (alone_warning.record_joined(now), alone_warning.due_at()),
             (None, None),
-            "nobody was told"
+            "no warning was logged, so the recovery is not logged either"
         );
         alone_warning.record_alone(now);
         assert_eq!(alone_warning.due_at(), Some(now + WARN_AFTER));
@@ -220,11 +220,10 @@ mod tests {
     fn advertises_the_address_that_reaches_the_bootstrap_addresses() {
         let [wan, lan, other] = [10, 20, 30].map(|net| IpAddr::from([10, net, 0, 1]));
         assert_eq!(better_address(wan, [lan, other, lan]), Some(lan));
-        // Some bootstrap address is reached from the current address, so that one stays.
         assert_eq!(
             better_address(wan, [lan, wan]),
             None,
-            "some know it by the one that it has"
+            "the current address stays if a bootstrap address is reached from it"
         );
         assert_eq!(better_address(wan, []), None);
     }

@@ -21,12 +21,13 @@ pub enum OfflineGap {
     /// configured rules matches the image.
     #[serde(rename = "direct")]
     BypassesSwarm,
-    /// The image is private, and the setting `login_ttl` is zero, so no grant for a client with
-    /// credentials is valid in an outage.
+    /// The image is private, and the setting `login_ttl` is zero. That setting says how long a
+    /// grant for a client with credentials stays valid for use in an outage.
     #[serde(rename = "logins_off")]
     LoginTtlZero,
-    /// Only containerd has the image, and the configuration does not list its registry as trusted.
-    /// The agent asks only trusted registries to confirm containerd's images.
+    /// The registry has not served the image to any agent, and the configuration does not list that
+    /// registry as trusted. For an image that containerd already has, the agent would itself ask
+    /// the registry (`images::confirm`), but it asks only trusted registries.
     #[serde(rename = "unnamed")]
     UntrustedRegistry,
     /// One of the image's blobs is on none of the members that have replied to the forecast's
@@ -35,7 +36,8 @@ pub enum OfflineGap {
     BlobHoldersUnknown,
     /// The registry has not served the image's tag, or one of its manifests, to any agent.
     Unconfirmed,
-    /// The registry has deleted or blocked the image's tag, or one of its manifests.
+    /// The registry has deleted or blocked the image's tag, or one of its manifests. A push or
+    /// `darter forget` can also have made the agents forget the tag.
     Withdrawn,
     /// The image's tag now points to another image.
     #[serde(rename = "moved")]
@@ -47,8 +49,8 @@ pub enum OfflineGap {
     EarlierRelease,
     /// One of the image's blobs or manifests is on no node.
     Incomplete,
-    /// The image is private, and has been pulled only with the short-lived passwords of a cloud. A
-    /// new node would get another password, which has no grant.
+    /// The image is private, and has been pulled only with the short-lived passwords that a cloud
+    /// issues to its nodes. A new node would get another password, which has no grant.
     #[serde(rename = "short_lived")]
     OnlyShortLivedPasswords,
 }

@@ -24,7 +24,7 @@ const FILE_VERSION_CONTEXT: &str = "darter: one version of a file";
 
 /// Returns the task for a file with the response headers `response`, or `None` if the file must not
 /// be shared or could change undetected. A file whose `length` is unknown is shared in segments.
-/// The digest of the whole file fits none of them, so the digest is then ignored.
+/// `hints.digest` is then ignored, because no single segment has the whole file's digest.
 pub(crate) fn for_version(
     request: &UpstreamRequest,
     hints: &FileHints,
@@ -89,7 +89,8 @@ pub(crate) fn for_version(
     }
     if let Some(digest) = digest {
         // A task ID has room for a SHA-256 digest, so that pulls can check the bytes against it. A
-        // SHA-512 digest is only hashed into the name.
+        // SHA-512 digest does not fit, so `per_upstream_task` returns `None` for it, and it is only
+        // hashed into the name.
         if let Some(task_with_digest) = per_upstream_task(digest, &name.hasher) {
             return Some(task_with_digest);
         }
@@ -99,8 +100,8 @@ pub(crate) fn for_version(
 }
 
 /// Returns the task for a file whose URL redirects to these `destinations`. nginx makes an `ETag`
-/// from a file's size and time, so the files at two destinations may have the same `ETag`. `task`,
-/// which comes from `for_version`, would not tell them apart.
+/// from a file's size and modification time, so the files at two destinations may have the same
+/// `ETag`. `task`, which comes from `for_version`, would not tell those files apart.
 pub(super) fn after_redirects(task: TaskId, destinations: &[String]) -> TaskId {
     let hasher = blake3::Hasher::new_derive_key("darter: a file behind redirects");
     let mut name = NameHasher { hasher };
@@ -112,7 +113,8 @@ pub(super) fn after_redirects(task: TaskId, destinations: &[String]) -> TaskId {
 }
 
 /// Returns whether the task name may leave out the client's credentials: a cookie, or query
-/// parameters of its URL.
+/// parameters of its URL. Such a client shares the task with clients that have other credentials,
+/// so it must prove its access with a GET, and a HEAD is not enough.
 pub(super) fn omits_credentials(request: &UpstreamRequest, hints: &FileHints) -> bool {
     let url = request.url.to_string();
     let strips_signature = true;
@@ -211,9 +213,9 @@ pub(super) fn strip_parameters(url: &str, filter: &[String], strips_signature: b
             !strips_signature || !is_signature_parameter(names.clone(), parameter_name(pair))
         })
         .collect();
-    // A client can make any URL look signed, so the task name of a signed URL must differ from that
-    // of the same URL without the signature. No real URL has the prefix below, because a URL cannot
-    // contain a space.
+    // A client can add the parameters of a signature to any URL, and the server may then send
+    // another file. That file must not get the task of the URL without those parameters. No real
+    // URL has the prefix below, because a URL cannot contain a space.
     let signed = if unsigned.len() < unfiltered.len() {
         "signed "
     } else {
@@ -246,7 +248,7 @@ mod tests {
 
     /// Returns the task under an operator's filter. `client` and `response` are the headers of the
     /// request and of the response. The response has an `ETag` by default.
-    fn task_with_rule(
+    fn task_with_operator_filter(
         url: &str,
         client: &[(&'static str, &'static str)],
         response: &[(&'static str, &'static str)],
@@ -307,7 +309,7 @@ mod tests {
             .map(Option::unwrap)
             .chain([base_task])
             .collect();
-        assert_eq!(all.len(), 8);
+        assert_eq!(all.len(), 8, "all tasks must differ");
         for directive in ["private", "no-store"] {
             let response = headers(&[("etag", "\"1\""), ("cache-control", directive)]);
             assert_eq!(name(URL, &[], &response), None, "{directive}");
@@ -332,6 +334,7 @@ mod tests {
     fn signed_and_plain_urls_have_different_tasks() {
         let response = headers(&[("etag", "\"1\"")]);
         let name = |url: &str| task_for(&FileHints::default(), url, &[], &response).unwrap();
+        // `sv`, `sr` and `sig` form one of Azure's shared access signatures.
         let signed = name("https://files.example/get?sv=1&sr=public&sig=1");
         assert_ne!(signed, name("https://files.example/get"));
         assert_eq!(
@@ -369,12 +372,12 @@ mod tests {
         assert_ne!(
             task_with_filter(&["File"], from_client),
             unfiltered_task,
-            "a server may have read the other one"
+            "a client's filter is not trusted"
         );
         assert_eq!(
             task_with_filter(&["File"], from_operator),
             unfiltered_task,
-            "the operator knows"
+            "an operator's filter is trusted"
         );
         assert_eq!(
             task_with_filter(&["File", "a"], from_client),
@@ -384,14 +387,14 @@ mod tests {
 
     #[test]
     fn files_that_may_differ_have_different_tasks() {
-        let base_task = task_with_rule(URL, &[], &[]).unwrap();
+        let base_task = task_with_operator_filter(URL, &[], &[]).unwrap();
         for same in [
-            task_with_rule(
+            task_with_operator_filter(
                 "https://models.example/weights?Signature=b&v=2&Expires=2",
                 &[],
                 &[],
             ),
-            task_with_rule(
+            task_with_operator_filter(
                 URL,
                 &[
                     ("user-agent", "pip"),
@@ -400,7 +403,7 @@ mod tests {
                 ],
                 &[],
             ),
-            task_with_rule(
+            task_with_operator_filter(
                 URL,
                 &[],
                 &[
@@ -412,7 +415,7 @@ mod tests {
             assert_eq!(same, Some(base_task));
         }
         let public = |token| {
-            task_with_rule(
+            task_with_operator_filter(
                 URL,
                 &[("authorization", token)],
                 &[("cache-control", "Public, max-age=60")],
@@ -421,15 +424,15 @@ mod tests {
         assert_eq!(public("Bearer a"), public("Bearer b"));
         let others = [
             public("Bearer a"),
-            task_with_rule("http://models.example/weights?v=2", &[], &[]),
-            task_with_rule("https://models.example/weights?v=3", &[], &[]),
-            task_with_rule("https://models.example/weights", &[], &[]),
-            task_with_rule(URL, &[], &[("etag", "\"2\"")]),
-            task_with_rule(URL, &[("authorization", "Bearer a")], &[]),
-            task_with_rule(URL, &[("authorization", "Bearer b")], &[]),
-            task_with_rule(URL, &[("cookie", "a=b")], &[]),
-            task_with_rule(URL, &[], &[("vary", "Accept, X-Flavour")]),
-            task_with_rule(
+            task_with_operator_filter("http://models.example/weights?v=2", &[], &[]),
+            task_with_operator_filter("https://models.example/weights?v=3", &[], &[]),
+            task_with_operator_filter("https://models.example/weights", &[], &[]),
+            task_with_operator_filter(URL, &[], &[("etag", "\"2\"")]),
+            task_with_operator_filter(URL, &[("authorization", "Bearer a")], &[]),
+            task_with_operator_filter(URL, &[("authorization", "Bearer b")], &[]),
+            task_with_operator_filter(URL, &[("cookie", "a=b")], &[]),
+            task_with_operator_filter(URL, &[], &[("vary", "Accept, X-Flavour")]),
+            task_with_operator_filter(
                 URL,
                 &[("accept", "text/html")],
                 &[("vary", "Accept, X-Flavour")],
@@ -442,7 +445,7 @@ mod tests {
             .collect();
         names.sort_unstable();
         names.dedup();
-        assert_eq!(names.len(), 11);
+        assert_eq!(names.len(), 11, "all tasks must differ");
     }
 
     #[test]
@@ -454,7 +457,11 @@ mod tests {
             ("vary", "Accept, *"),
             ("etag", "W/\"1\""),
         ] {
-            assert_eq!(task_with_rule(URL, &[], &[response]), None, "{response:?}");
+            assert_eq!(
+                task_with_operator_filter(URL, &[], &[response]),
+                None,
+                "{response:?}"
+            );
         }
     }
 }

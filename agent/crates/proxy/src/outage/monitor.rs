@@ -1,10 +1,11 @@
 //! Monitors upstreams across requests.
 //!
 //! Each upstream that has been suspect has a tokio task, which probes it until it responds and
-//! tells the operator of its outages. The monitor also remembers which clients an upstream
-//! *limits*: it fails their requests, or lets them hang, although it is not down. Both cases count
-//! as a *rate limit* here, with or without status 429. The next requests of those clients then need
-//! not wait for the same verdict again.
+//! tells the operator of its outages.
+//!
+//! An upstream that is not down may still fail one client's requests, or let them hang. Both count
+//! as a *rate limit* on that client here, with or without status 429. The monitor remembers such
+//! limits, so that the client's next requests need not wait for the same verdict again.
 //!
 //! The monitor also keeps each upstream's *baseline* up to date. That is the response which a probe
 //! gets while the upstream works (see `probe`). It tells the upstream from a *gateway*, such as a
@@ -75,14 +76,15 @@ const PEER_PROBE_INTERVAL: Duration = Duration::from_secs(3);
 /// The shortest time between two rounds of [`UpstreamMonitor::find_outage_extent`] for one host.
 const EXTENT_PROBE_INTERVAL: Duration = Duration::from_secs(10);
 
-/// An upstream, a repository, a client, and a tag or branch (`RouteInfo::mutable_ref`). In place of
-/// the tag, `None` stands for all immutable content of the repository. An empty tag with
-/// `Repository::registry_root`, which is the registry as a whole, stands for all requests of the
-/// client. See [`rate_limit_keys`].
+/// An upstream, a repository, a client, and the requests that the limit covers. The last value is:
+/// - a tag or branch (`RouteInfo::mutable_ref`), for the requests for that tag or branch;
+/// - `None`, for all immutable content of the repository, such as its blobs;
+/// - an empty string, for all requests of the client. The repository is then
+///   `Repository::registry_root`, which stands for the whole registry.
 type RateLimitKey = (ProbeTarget, Repository, OutageIdentity, Option<String>);
 
 /// The status of an upstream that has been suspect, and the task that probes it.
-type Monitored = (watch::Sender<UpstreamStatus>, AbortOnDropHandle<()>);
+type MonitoredUpstream = (watch::Sender<UpstreamStatus>, AbortOnDropHandle<()>);
 
 /// The status of all upstreams, and the rate limits that they impose on clients.
 pub(crate) struct UpstreamMonitor {
@@ -92,7 +94,7 @@ pub(crate) struct UpstreamMonitor {
     /// other members.
     peer_probes: OnceLock<Arc<PeerProbes>>,
     metrics: Arc<Metrics>,
-    statuses: Mutex<LruCache<ProbeTarget, Monitored>>,
+    statuses: Mutex<LruCache<ProbeTarget, MonitoredUpstream>>,
     /// Notified when any upstream's status changes.
     pub(crate) changed: Arc<Notify>,
     rate_limits: Expiring<RateLimitKey, ObservedRateLimit>,
@@ -165,10 +167,12 @@ impl UpstreamMonitor {
         let target = route.upstream.clone();
         let now = clock::now();
         let was_taken_for_gateway = self.gateway_answered_last_probe(&target);
+        // The response counts as a successful probe that was sent just now.
         self.update(&target, |status| status.on_probe_result(Ok(()), now, now));
         self.forget_rate_limits(route);
-        // Only a repository that allows stale responses needs a baseline. If a working upstream was
-        // taken for a gateway, its baseline is out of date even if it is recent.
+        // A baseline is needed only if the repository's policy allows stale responses. If the last
+        // probe took this working upstream for a gateway, the baseline is wrong even if it is
+        // recent.
         if route.repository.allows_stale()
             && (self.has_recent_baseline.insert_if_absent(target.clone()) || was_taken_for_gateway)
         {
@@ -197,14 +201,15 @@ impl UpstreamMonitor {
         }
     }
 
-    /// Takes the response to a caller's probe as the baseline, if one is due and the response is
-    /// clearly the upstream's own.
+    /// Records `response`, which the caller has got for a probe of its own, as the baseline. Does
+    /// nothing unless a refresh is due and the response clearly comes from the upstream, and not
+    /// from a gateway.
     pub(crate) fn record_baseline_if_due<B>(&self, target: &ProbeTarget, response: &Response<B>) {
         if is_clearly_from_upstream(response)
             && self.has_recent_baseline.insert_if_absent(target.clone())
         {
-            // A baseline stores either an unexpected status, or `Yes` for a response that is
-            // clearly the upstream's own.
+            // `Yes` is the baseline for a response that clearly comes from the upstream. For any
+            // other response, the baseline would be its status code.
             self.prober.set_baseline(target, FactValue::Yes);
         }
     }
@@ -235,10 +240,12 @@ impl UpstreamMonitor {
     }
 
     /// Finds out whether an outage affects only this node, by asking other members whether the
-    /// upstreams that `route` needs are down for them too. `metrics.misses` has a record of each
-    /// request for `host` whose client was not allowed a stale response, although the cluster had
-    /// the image. The result is added to those records. Only the health checks of `darter status`
-    /// use it, so no client waits for it.
+    /// upstreams that `route` needs are down for them too.
+    ///
+    /// The result is for the requests to `host` that have failed because their client was not
+    /// allowed a stale response. It is added to their records in `metrics.misses`. If the upstreams
+    /// are up for other members, `darter status` counts those failures as a problem of this node.
+    /// No client waits for the result.
     pub(crate) fn find_outage_extent(&self, route: &RouteInfo, host: String) {
         if !self.has_recent_extent_probe.insert_if_absent(host.clone()) {
             return;
@@ -290,7 +297,7 @@ impl UpstreamMonitor {
         }
     }
 
-    /// Records that the upstream limits the client of this route.
+    /// Records that the upstream rate-limits the client of this route.
     pub(crate) fn record_rate_limit(&self, route: &RouteInfo, limit: ObservedRateLimit) {
         let [this_request, immutable_content, all_requests] = rate_limit_keys(route);
         self.rate_limits.insert(this_request, limit);
@@ -382,7 +389,7 @@ impl ProbeTask {
         let mut probes = FuturesUnordered::new();
         let mut peer_results = FuturesUnordered::new();
         let mut next_peer_probe_at = clock::now();
-        let mut last_applied_asked_at = clock::now();
+        let mut last_applied_result_asked_at = clock::now();
         loop {
             let status = changes.borrow_and_update().clone();
             self.report(&status);
@@ -415,10 +422,10 @@ impl ProbeTask {
                     self.status.send_modify(|status| status.on_probe_result(result, sent_at, now));
                 }
                 Some((is_up, asked_at)) = peer_results.next() => {
-                    // Requests to the members overlap as probes do, so an older one may end after a
-                    // newer one.
-                    if asked_at >= last_applied_asked_at {
-                        last_applied_asked_at = asked_at;
+                    // Requests to the members overlap as probes do, so an older request may end
+                    // after a newer one. Its result is then ignored.
+                    if asked_at >= last_applied_result_asked_at {
+                        last_applied_result_asked_at = asked_at;
                         self.status.send_modify(|status| status.is_up_for_members = Some(is_up));
                     }
                 }

@@ -22,9 +22,10 @@ use tracing::debug;
 use crate::peer::unmap_ipv4;
 use crate::quic::Timing;
 
-/// The first byte of a tunnel. It is the TLS record type for application data, with which no TLS
-/// handshake begins. An agent of an earlier release, which has no tunnels, therefore waits for more
-/// bytes, and does not log the connection as a rejected peer.
+/// The first byte of a tunnel. No TLS handshake begins with it, so tunnels and TLS connections can
+/// share a port. It is still a valid TLS record type, that of application data. An agent of an
+/// earlier release, which has no tunnels, therefore waits for the rest of the record. After an
+/// invalid type, that agent would log the dialler as a rejected peer.
 pub(super) const GREETING: u8 = 0x17;
 /// The largest datagram. It equals the largest that QUIC sends. A longer one ends its tunnel.
 const DATAGRAM_BYTES_MAX: usize = 1452;
@@ -35,8 +36,8 @@ const TUNNELS_MAX: usize = crate::quic::CONNECTIONS_MAX;
 const TUNNELS_PER_ADDRESS_MAX: usize = 16;
 /// Datagrams that wait for one tunnel. Further ones are dropped, as a network would.
 const SEND_QUEUE_DATAGRAMS: usize = 64;
-/// Datagrams from all tunnels that wait for QUIC or gossip to take them. Further ones wait in the
-/// kernel.
+/// Datagrams from all tunnels that wait for QUIC or gossip to take them. While this queue is full,
+/// the tunnels stop reading from their sockets.
 const RECEIVE_QUEUE_DATAGRAMS: usize = 256;
 /// The size of each tunnel's read buffer.
 const READ_AHEAD_BYTES: usize = 4096;
@@ -80,8 +81,8 @@ impl DatagramTunnels {
     }
 
     /// Accepts tunnels on the TCP port with the same number as the UDP socket's, until the handle
-    /// is dropped. Gossip uses this. QUIC's tunnels share their port with the transport over TLS
-    /// and TCP, so `tcp::pool` accepts them instead.
+    /// is dropped. Only gossip uses this method. The tunnels for QUIC arrive on the same port as
+    /// the members' TLS connections, so `tcp::pool` accepts both.
     ///
     /// # Errors
     /// Fails if the port cannot be bound.
