@@ -3,8 +3,8 @@
 //!
 //! The calls follow those of Dragonfly v1, a peer-to-peer system for images, in which each call
 //! names the *supernode* to ask: a dedicated server that coordinates downloads. Here the `node`
-//! argument names the task's *home*, an ordinary agent that every member computes locally. The
-//! interface is the same, but it needs no supernode.
+//! argument names the task's *home*, an ordinary agent. Every member computes locally which agent
+//! that is. So the interface is the same, but it needs no supernode.
 //!
 //! `docs/glossary.md` defines the terms. In this crate, *registry* stands for any upstream.
 //!
@@ -56,8 +56,8 @@ use std::future::Future;
 /// cannot register, report or withdraw on behalf of another. `node` is the member to call. An
 /// implementation answers locally if `node` is the caller itself.
 ///
-/// Every call may fail with [`TrackerError`]. A download can finish without any of them, because a
-/// downloader without a home fetches directly from the registry.
+/// Every call may fail with [`TrackerError`]. A download can finish even if all calls fail, because
+/// a downloader without a home fetches directly from the registry.
 pub trait Tracker: Send + Sync {
     /// Registers the caller as a downloader of a task and returns the home's view of the task.
     fn register(

@@ -19,7 +19,7 @@ use crate::{
 /// How long a caller that gets neither a source nor a lease is told to wait.
 const RETRY_AFTER: Duration = Duration::from_millis(10);
 
-/// Leases never expire here. A dead member is removed with `Tracker::service_down`.
+/// Leases never expire here. A member that stops gives up its leases with `Tracker::service_down`.
 const LEASE_TIMEOUT: Duration = Duration::MAX;
 
 /// The state that all members share.
@@ -73,8 +73,8 @@ impl MemoryTask {
     }
 
     /// Replaces the leases of `node` with leases for the `runs` that it is fetching already. A
-    /// lease covers only one piece here, so `node` gets the first piece of each run, unless a
-    /// member has that piece or a lease for it.
+    /// lease covers only one piece here, so `node` gets a lease for the first piece of each run. A
+    /// run is skipped if any member has that piece, or has a lease for it.
     fn replace_leases(&mut self, node: NodeId, runs: &[PieceRange]) -> Vec<Lease> {
         self.leases.retain(|_, (fetcher, _)| *fetcher != node);
         let mut leases = Vec::new();

@@ -101,8 +101,8 @@ impl PullSummary {
         };
         for pull in group.pulls {
             let received = pull.from_peers + pull.from_upstream;
-            // `pull.bytes` is the task's length. It is 0 while the pull is running, and for a file
-            // of unknown length.
+            // `pull.bytes` is the task's length. It is 0 while the pull is running, and if the pull
+            // of a file of unknown length has failed.
             summary.bytes += match pull.bytes {
                 0 => received,
                 length => received.min(length),
@@ -210,7 +210,10 @@ fn model_name(pull: &EndedPull) -> Option<String> {
         return None;
     }
     let segments = Vec::from_iter(pull.name.split('/'));
-    // A hub may have a path prefix, so the pattern can begin at any segment.
+    // A file's name contains `resolve-cache/KIND/ORG/MODEL/REVISION` or
+    // `KIND/ORG/MODEL/resolve/REVISION`. In the second form, a model has no KIND, so `kind` is then
+    // whatever precedes ORG, such as the host. A hub may have a path prefix, so either form can
+    // begin at any segment.
     segments.windows(5).find_map(|window| {
         let (["resolve-cache", kind, organisation, name, _]
         | [kind, organisation, name, "resolve", _]) = *window
@@ -225,6 +228,7 @@ fn model_name(pull: &EndedPull) -> Option<String> {
     })
 }
 
+/// Returns the value of `PullSummary::upstream`.
 fn upstream_name(pull: &EndedPull) -> String {
     // `short_name` and `name` are the same for a file. For an image, `short_name` lacks the
     // registry and the tag.

@@ -28,8 +28,8 @@ pub(crate) struct EntryView {
     pub(crate) name: String,
     /// The image, the model or the file's URL. A URL's secrets are removed.
     pub(crate) source: String,
-    /// The number of nodes that the entry's label selector matches. It includes the nodes for which
-    /// that is unknown, for example because they do not reply.
+    /// The number of nodes that the entry's label selector matches. A node also counts if it is
+    /// unknown whether the selector matches, for example because the node does not reply.
     pub(crate) nodes: usize,
     /// The number of those nodes that have all of the entry.
     pub(crate) ready: usize,
@@ -85,7 +85,8 @@ impl EntryView {
             HoldState::Working { done, bytes } if *bytes > 0 => Some((*done, *bytes)),
             _ => None,
         });
-        // The text describes the node that has downloaded the least.
+        // All nodes that are fetching the entry share one text. It describes the node that has
+        // downloaded the least.
         let working_text = match done_and_total_bytes.min() {
             None => "asking its source".to_owned(),
             Some((done, total)) if done >= total => "writing or unpacking".to_owned(),

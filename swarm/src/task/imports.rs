@@ -29,9 +29,10 @@ impl Downloader {
             .any(|neighbour| neighbour.is_exporter)
     }
 
-    /// Opens sessions with the exporters while the pull has no home or a silent one, and so is
-    /// assigned no imports. This node thus learns all their pieces, and can take any of them. Such
-    /// traffic between zones costs less than every node fetching from the upstream.
+    /// Opens sessions with the exporters while the pull has no home, or its home is silent. Nobody
+    /// assigns imports then. Through the sessions, this node learns all pieces that the exporters
+    /// have, and can take any of them. Such traffic between zones costs less than every node
+    /// fetching from the upstream.
     pub(super) fn drive_exporter_sessions(&mut self, now: Instant) {
         if !self.has_several_zones || !self.link.is_silent_or_homeless(&self.silence_timeouts, now)
         {
@@ -50,9 +51,9 @@ impl Downloader {
         if !self.imports_from(peer) {
             return;
         }
-        // An imported piece is new to this zone, like a piece from the upstream, so `self.upstream`
-        // tracks both. Such a piece is *unshared* until a peer has it. When this node gives a peer
-        // a turn, it may suggest that the peer take an unshared piece.
+        // An imported piece is new to this zone, like a piece from the upstream, so
+        // `self.upstream_runs` tracks both kinds. Such a piece is *unshared* until a peer has it.
+        // When this node gives a peer a turn, it may suggest that the peer take an unshared piece.
         for piece in pieces.iter() {
             self.upstream_runs.mark_unshared(piece);
         }

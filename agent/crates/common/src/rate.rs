@@ -15,9 +15,9 @@ use tokio::time::{Instant, sleep};
 
 use crate::lock::lock;
 
-/// A transfer may start this much earlier than the limit allows. A timer can fire this late, and at
-/// a high rate a whole transfer takes less time than that. Without the slack, those delays would
-/// keep the rate below its limit.
+/// A transfer may start this much earlier than the limit allows, because a timer can fire late by
+/// as much. At a high rate, a whole transfer is shorter than such a delay. Without the slack, late
+/// timers would therefore keep the rate below its limit.
 const TIMER_SLACK: Duration = Duration::from_millis(50);
 
 /// A changed limit reaches existing waiters within this time.
@@ -264,8 +264,9 @@ mod tests {
                 let upload = 30 << 20;
                 limits.set(download, upload, per_task);
             };
-            // Each of these gives the time that a waiter has waited: one for the download limit,
-            // which is lifted, and one for the upload limit, which is raised.
+            // Each of these futures returns how long it has waited. The first waits for the
+            // download limit, which is removed, and the second for the upload limit, which is
+            // raised.
             let lifted = async {
                 task.wait_for_capacity().await;
                 begin.elapsed()

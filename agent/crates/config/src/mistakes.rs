@@ -35,6 +35,7 @@ pub(super) fn warnings(config: &Config) -> Vec<String> {
         );
     }
     let mirror = &config.registry_mirror;
+    // A `remote` is the URL of the registry for requests that name none.
     let listener_remotes = mirror.listeners.iter().map(|listener| &listener.remote);
     for remote in mirror.remote.iter().chain(listener_remotes) {
         warn("registry_mirror", remote.host().and_then(not_a_registry));
@@ -146,8 +147,7 @@ mod tests {
 
     #[test]
     fn a_value_that_cannot_work_is_a_warning_with_its_fix() {
-        // `fix` is a fragment of the expected warning, and `told` has the actual warnings.
-        for (text, fix) in [
+        for (text, expected_fragment) in [
             ("endpoints: {pypi: 'https://i.example/simple'}", "remove it"),
             (
                 "endpoints: {pypi: 'https://i.example/a/simple/'}",
@@ -181,8 +181,11 @@ mod tests {
                 "docker.io/library/alpine",
             ),
         ] {
-            let told = warnings_for(text);
-            assert!(told.len() == 1 && told[0].contains(fix), "{text}: {told:?}");
+            let found = warnings_for(text);
+            assert!(
+                found.len() == 1 && found[0].contains(expected_fragment),
+                "{text}: {found:?}"
+            );
         }
     }
 

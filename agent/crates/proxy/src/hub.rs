@@ -6,8 +6,9 @@
 //! redirects the downloads of large files to another server, its *storage*. The agent removes those
 //! redirects from its responses, and also the hints that point to Xet (the hub's chunk-based
 //! protocol). Otherwise clients would follow the redirects and the hints, and bypass the swarm.
-//! Some clients resume a download at a redirect's target, because that URL names one version of the
-//! file. The agent redirects such a client to its own URL for the file at its commit (`file_url`).
+//! Some clients resume a download at the target of the hub's redirect, and rely on that URL to name
+//! one version of the file. The agent redirects such a client to a URL on the agent that names the
+//! file's commit (`file_url`).
 //!
 //! - `paths` and `resource` parse URLs.
 //! - `head` asks the hub to describe a file, `metadata` has the result, and `grants` caches it.
@@ -97,8 +98,8 @@ pub(crate) struct HubRequest<'a> {
     hub_facts: Option<HubFacts>,
 }
 
-/// The status and headers of a refusal by the hub itself. It is attached to a [`Failure`], which
-/// alone does not tell the hub's refusal from that of its storage.
+/// The status and headers of a refusal by the hub itself. It is attached to a [`Failure`], because
+/// a `Failure` does not say whether the hub or its storage has refused.
 #[derive(Clone)]
 struct HubRefusal {
     status: StatusCode,
@@ -256,7 +257,8 @@ impl Adapter for HubRequest<'_> {
             {
                 return;
             }
-            // A token that the hub does not know loses its grants in all of the hub's repositories.
+            // A token that the hub does not know loses its grants for outages in all of the hub's
+            // repositories.
             if list_elements(&headers, &HUB_ERROR_MESSAGE_HEADER)
                 .any(|message| message == UNKNOWN_TOKEN_MESSAGE)
             {
@@ -267,10 +269,10 @@ impl Adapter for HubRequest<'_> {
             }
             let mut hub_facts = hub_facts.clone();
             hub_facts.requested_at = refusal.requested_at;
-            // `was_served` finds out whether this very client has had access. So even if
-            // `when_registry_down` is `allow`, it searches with the policy `seen`, which needs a
-            // grant for this client or for anonymous ones. A 404 for a client that never had access
-            // says nothing about what other clients have seen.
+            // A 404 without the hub's error code counts as a refusal only if the hub has served the
+            // same thing to this client before, which `was_served` finds out. It searches with the
+            // policy `seen`, which needs a grant for this client or for anonymous clients. The
+            // policy `allow` would also find what only other clients were served.
             let was_served = async {
                 let stale = self.find_stale(WhenRegistryDown::Seen).await;
                 stale.is_some_and(|stale| !matches!(stale.content, StaleContent::Absent(_)))
@@ -396,8 +398,8 @@ impl<'a> HubRequest<'a> {
                     content.task = Some(task);
                 }
                 let outcome = open::open(self.services, &content).await;
-                // A failure of the hub means that no node has the file, or the swarm would not have
-                // asked the hub.
+                // The swarm asks the hub only for bytes that no node has. So if the failure is the
+                // hub's, the cluster lacks the file.
                 if outcome.as_ref().is_err_and(Failure::stems_from_upstream) {
                     return None;
                 }
@@ -411,9 +413,9 @@ impl<'a> HubRequest<'a> {
         ))
     }
 
-    /// Records the commit that a successful response names. No gateway in front of the hub would
-    /// name a commit, so such a response also ends any outage. Failures are left to
-    /// `learn_whether_refused`.
+    /// Records the commit that a successful response names. Only the hub itself names a commit, and
+    /// a gateway in front of it does not. So such a response also ends any outage. The commit that
+    /// an error response names is recorded by `HubFacts::learn_whether_refused`.
     fn record_commit(&self, upstream_response: &UpstreamResponse) {
         let Some(hub_facts) = &self.hub_facts else {
             return;
@@ -527,9 +529,9 @@ impl<'a> HubRequest<'a> {
         let is_api = hub
             .relative_path(url)
             .is_some_and(|path| path.starts_with("/api/"));
-        // The response to a write has the URL of its result, on the hub. If that is the public hub,
-        // clients replace its address with their `HF_ENDPOINT` themselves. For any other hub, the
-        // agent has to rewrite the URL.
+        // The response to a write contains a URL that points to the write's result on the hub. If
+        // the hub is the public one, clients themselves replace its address with their
+        // `HF_ENDPOINT`. For any other hub, the agent has to rewrite the URL.
         let must_rewrite_result_url =
             is_api && !client_request.is_read() && !paths::is_public_hub(hub);
         let hub_facts = self.hub_facts.clone().filter(|hub_facts| {
@@ -596,9 +598,9 @@ impl<'a> HubRequest<'a> {
     /// Describes a file for `open`, which reads it from the swarm.
     fn content(&self, client_request: &ClientRequest, mut file: HubFile) -> Content {
         // An entity tag that looks like a SHA-256 is trusted as one if a member has a copy of the
-        // file that has matched that digest. `choose_task_id` serves as the test: it returns its
-        // second argument only if a member is known to have that task. Its first argument is a name
-        // that no download has.
+        // file that has matched that digest. `choose_task_id` is used here only to find such a
+        // member: it returns its second argument only if a member is known to have that task. Its
+        // first argument is a placeholder, an ID that no pull has.
         let has_holder = |digest: &Digest| {
             let blobs = &self.services.blobs;
             let unused_name = name::for_any_version(&client_request.upstream_request);
@@ -625,8 +627,8 @@ impl<'a> HubRequest<'a> {
         let length = Some(file.length);
         // If the bytes turn out wrong, the agent aborts the download. A client that then resumes at
         // a branch's URL could get the rest from the branch's next commit, so `version_guard`
-        // refuses that request. The test compares two URLs: the client's has a branch, and
-        // `file.url` has the commit that the hub has named in its place.
+        // refuses that request. The client has asked for a branch or tag if its URL names no
+        // commit, while `file.url` has the commit that the hub has resolved it to.
         let is_requested_by_branch =
             file.is_at_commit && !file_url::is_at_commit(client_request.url());
         Content {

@@ -25,14 +25,14 @@ const FAILING_PROVIDER_TIMEOUT: Duration = Duration::from_secs(2);
 #[derive(Clone)]
 pub(crate) struct NodeIdentity {
     providers: Arc<CredentialProviders>,
-    /// The repository as image names spell it.
+    /// The registry and the repository, such as `docker.io/library/alpine`.
     repository: String,
 }
 
 /// Why a registry has refused a request that signed in with the node identity.
 pub(crate) enum RefusalCause {
-    /// The identity's password may have expired. The value is the refused request with a new
-    /// password.
+    /// The identity's password may have expired. The value is a copy of the refused request with a
+    /// new password, for a retry.
     OldPassword(Box<UpstreamRequest>),
     /// The registry has refused the identity itself.
     IdentityRefused,

@@ -83,8 +83,8 @@ pub(crate) fn record_outcome(
         if client_request.method == Method::GET
             && let Some(Resource::Blob(digest)) = client_request.registry_resource()
         {
-            // Without this record, the agent would take the blob for one that the runtime has
-            // pulled without the agent, once it appears in the runtime's store.
+            // When a blob appears in the runtime's store, the agent checks whether it has served
+            // that blob. If not, it concludes that the runtime has pulled without the agent.
             metrics.runtime_bypasses.record_served(*digest);
             is_layer_from_swarm = matches!(reply.served_from, ServedFrom::Swarm(_));
         }
@@ -203,9 +203,10 @@ fn is_routine_error(client_request: &ClientRequest, status: StatusCode) -> bool 
 /// mirrors, as in version 5.23.1:
 /// <https://github.com/containers/image/blob/v5.23.1/docker/docker_image_src.go>
 ///
-/// Such a client signs in after `/v2/`, and silently turns to the registry if the mirror then
-/// refuses the manifest. A recorded challenge counts as a failed sign-in once a refusal follows it,
-/// or it has stayed open for too long. `forget_challenge` prevents that.
+/// Such a client gets a challenge for `/v2/`, and signs in. If the mirror then refuses the
+/// manifest, the client silently turns to the registry. A recorded challenge counts as a failed
+/// sign-in once a refusal follows it, or after a timeout. `forget_challenge` removes a challenge,
+/// so that it does not count.
 fn record_mirror_sign_in(
     client_request: &ClientRequest,
     requested: &RequestedItem,
@@ -297,14 +298,15 @@ pub(crate) fn record_stale_response(
     );
 }
 
-/// Records a request that has failed in the agent, unless only its client can fix that.
+/// Records a failed request, if `describe_failure` has a reason for it.
 pub(crate) fn record_failure(requested: &RequestedItem, failure: &Failure, metrics: &Metrics) {
     if let Some((reason, detail)) = describe_failure(requested, failure) {
         metrics.misses.record_miss(requested, reason, &detail);
     }
 }
 
-/// Returns the reason and the text of a failure in the agent, unless only its client can fix it.
+/// Returns the reason and the text with which a failure is recorded. Returns `None` for a refusal
+/// that only the client can fix, and for an upstream's error response.
 fn describe_failure(requested: &RequestedItem, failure: &Failure) -> Option<(MissReason, String)> {
     let description = match failure {
         Failure::RefusedByAgent(
@@ -356,7 +358,7 @@ pub(crate) fn response(
     let Reply {
         mut response,
         served_from,
-        agent_location: location,
+        agent_location,
     } = outcome.unwrap_or_else(|failure| {
         if let Some(reply) = redirect_to_registry(client_request, &failure) {
             return reply;
@@ -372,13 +374,13 @@ pub(crate) fn response(
     if let Some(links) = &client_request.link_map {
         links.rewrite(headers, client_request.url(), upstream);
     }
-    // The request had none of the client's credentials, so a session cookie in the response is not
-    // the client's either.
+    // The agent has removed the client's credentials from the request, so a session cookie in the
+    // response does not belong to the client.
     if client_request.is_anonymized() {
         headers.remove(SET_COOKIE);
     }
     // The agent has chosen this URL for the client, so it is added after the links are rewritten.
-    if let Some(location) = location.and_then(|location| location.try_into().ok()) {
+    if let Some(location) = agent_location.and_then(|location| location.try_into().ok()) {
         headers.insert(LOCATION, location);
     }
     if client_request.hints.is_from_darter_get
@@ -397,11 +399,12 @@ fn is_address_denied(error: &UpstreamError) -> bool {
     matches!(error, UpstreamError::Dial(error) if error.is_refused_by_agent())
 }
 
-/// Redirects a runtime to a registry that the agent may not contact, such as one on a Kubernetes
-/// NodePort.
+/// Redirects a runtime to a registry whose address the agent refuses to connect to. An example is a
+/// Kubernetes NodePort on `localhost` that the configuration does not list.
 ///
-/// An error status could hide the registry's own response, because containerd 2.2 reports only one
-/// error when it has tried all hosts for a manifest (a *lookup*):
+/// Only a *lookup* is redirected: the HEAD for a manifest with which a pull begins. If a lookup
+/// fails at both the mirror and the registry, containerd 2.2 reports only one of the errors. So an
+/// error status from the agent could hide the registry's own response:
 /// <https://github.com/containerd/containerd/blob/v2.2.0/core/remotes/docker/resolver.go>
 fn redirect_to_registry(client_request: &ClientRequest, failure: &Failure) -> Option<Reply> {
     let is_denied = matches!(failure, Failure::NoUsableResponse(error) if is_address_denied(error));
@@ -491,8 +494,9 @@ fn upstream_error_response(host: &str, error: &UpstreamError) -> Response<Respon
         if !error.is_refused_by_agent() {
             response = registry_error(status, "UNAVAILABLE", &cause);
         }
-        // containerd 2.2 prints only the status line, and reports it in preference to the error of
-        // its own direct connection to the registry. So the cause goes into the reason phrase.
+        // containerd 2.2 prints only the status line of this response. If its direct connection to
+        // the registry fails too, it still reports this response, and not that failure. So the
+        // cause goes into the reason phrase.
         // <https://github.com/containerd/containerd/blob/v2.2.0/core/remotes/errors/errors.go>
         let phrase = status.canonical_reason().unwrap_or_default();
         if let Ok(reason) = ReasonPhrase::try_from(format!("{phrase} ({cause})")) {

@@ -24,9 +24,10 @@ const DOCKER_USER_AGENT: &str = "docker/";
 
 impl PullRoutes for Proxy {
     fn routes(&self, name: &ImageName) -> Vec<PullRoute> {
-        // Only the repository is taken from the result, so any tag will do.
+        // A `PullRoute` has the repository but not the tag, so any tag will do.
         let path = format!("/v2/{}/manifests/latest", name.repository_path());
         let mirror_url = format!("{path}?{NS_PARAMETER_PREFIX}{}", name.registry());
+        // Requests to a mirror have only a path. Those to a proxy, added below, have a whole URL.
         let mut requests = vec![
             (CONTAINERD_USER_AGENT, mirror_url.clone()),
             (DOCKER_USER_AGENT, mirror_url),
@@ -43,8 +44,9 @@ impl PullRoutes for Proxy {
             else {
                 continue;
             };
-            // If a pull-through cache is configured, only requests that use the agent as a proxy
-            // can also reach the registry. For HTTPS, that needs TLS interception.
+            // If a pull-through cache is configured, requests to the mirror go there. The agent
+            // then contacts the registry itself only for a client that uses it as a proxy. For
+            // HTTPS, the agent sees such a request only with TLS interception.
             let is_intercepted = self
                 .hijack
                 .iter()

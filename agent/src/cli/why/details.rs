@@ -27,7 +27,8 @@ const WAIT_PERCENT_MIN: u64 = 10;
 /// A pull that is quicker than this gets no advice on speed.
 const SLOW_PULL_MS_MIN: u64 = 3000;
 
-/// The health checks whose failure already says why a runtime does not use its agent.
+/// The health checks about whether the container runtime pulls through the agent. If one of them
+/// fails, `advice_without_pulls` gives no advice for an image, because the check names the cause.
 const RUNTIME_CHECKS: [&str; 2] = ["clients", "runtime"];
 
 /// Returns the table of pulls, or nothing if there are none.
@@ -72,7 +73,8 @@ pub(super) fn pull_table(report: &WhyReport<'_>, is_verbose: bool) -> String {
 }
 
 /// Lists what a pull has waited for, each with its share of the waiting time. The cell is a dash if
-/// the pull was too short to measure, or has spent most of its time on something else.
+/// the pull was too short to measure, or if the measured waits cover less than half of its
+/// duration.
 fn waits_cell(pull: &PullSummary) -> String {
     if pull.main_wait().is_none() {
         return "-".to_owned();
@@ -129,8 +131,8 @@ fn upstream_reasons(report: &WhyReport<'_>) -> Vec<String> {
     notes
 }
 
-/// Says what would speed up the rollout's slowest pull. While pulls are running, only those are
-/// considered.
+/// Says what would speed up the rollout's slowest pull. If any pulls are still running, it takes
+/// the slowest of those, which is first in `latest_rollout_pulls`.
 fn speed_advice(report: &WhyReport<'_>) -> Option<String> {
     let (node, slowest) = report.latest_rollout_pulls.first()?;
     if slowest.duration_ms < SLOW_PULL_MS_MIN {
@@ -157,6 +159,7 @@ fn speed_advice(report: &WhyReport<'_>) -> Option<String> {
     Some(format!("If that was too slow: {advice}."))
 }
 
+/// Names the hosts that may have served the queried name through a blind tunnel.
 fn tunnelled_hosts_note(view: &WhyView) -> Option<String> {
     let hosts = view.nodes.iter().flat_map(|node| &node.tunnelled_hosts);
     let hosts = BTreeSet::from_iter(hosts);

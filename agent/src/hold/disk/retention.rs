@@ -2,8 +2,7 @@
 //!
 //! An *entry* is one item of the configuration's list `hold`, and a *revision* is one version of
 //! its folder. A *sweep* is one pass over all old revisions, which deletes those that are due. The
-//! module `disk` lists the files of an entry's directory, such as `retired_directory` and
-//! `removed`.
+//! module `disk` lists the files of an entry's directory, such as `retired` and `removed`.
 //!
 //! A revision stays while a pod has it mounted. If the agent cannot know whether a pod has, the
 //! revision stays until the node has rebooted, which ends all mounts, or until the entry's
@@ -34,7 +33,8 @@ const BOOT_ID_FILE: &str = "/proc/sys/kernel/random/boot_id";
 /// commit in this time, nothing is downloaded again.
 const GRACE_PERIOD: Duration = Duration::from_secs(120);
 
-/// An entry's settings for its old revisions. They are saved, because they outlast the entry.
+/// An entry's settings for its old revisions. They are saved in its file `retention`, because they
+/// still apply after the entry has been removed from the configuration.
 #[derive(Default, Serialize, Deserialize)]
 struct Retention {
     /// Whether pods mount the folder through persistent volume claims. The host's mount table shows
@@ -61,7 +61,7 @@ struct OldRevision {
     /// Whether this sweep is the first to see it as old.
     is_first_sweep: bool,
     /// Whether its entry has no current revision, as after the entry was renamed or one of its
-    /// files was found damaged. The entry's next revision may reuse this one's files.
+    /// files was found damaged. The entry's next revision may reuse the files of this old revision.
     awaits_next_revision: bool,
     /// Whether the node has rebooted since the revision was replaced.
     has_rebooted: bool,
@@ -196,7 +196,7 @@ impl FolderDisk {
         let needs_space = self.bytes_above_min_free().is_ok_and(|bytes| bytes == 0);
         let mut space = self.delete_due_revisions(needs_space)?;
         let files = list_directory(&self.stored_files_directory())?.into_iter();
-        // A file with an extension only contains the hash of the stored file of the same name.
+        // Beside each complete file `KEY` lies `KEY.blake3` with its hash, which is not counted.
         let files = files.filter(|path| path.extension().is_none());
         space.bytes = files
             .filter_map(|path| Some(path.metadata().ok()?.len()))
@@ -286,8 +286,8 @@ impl FolderDisk {
         let current = match self.current_revision_path(name) {
             Ok(current) => current.map(|revision| self.root.join(revision)),
             Err(super::DiskError::Io(error)) => return Err(error),
-            // The path of the entry's link is taken by something that the agent did not create, so
-            // none of the revisions is current.
+            // The entry's symlink to its current revision is missing, and something that the agent
+            // did not create is in its place. So none of the revisions is current.
             Err(_) => None,
         };
         let mut revisions = list_directory(&self.entry_directory(name).join("revisions"))?;
@@ -317,9 +317,9 @@ impl FolderDisk {
 }
 
 /// Returns an `OldRevision` with the fields that depend on when the revision was replaced. `marker`
-/// is the revision's file in the directory `retired_directory`. The file's modification time is
-/// that moment, and its content is the boot ID at that moment. If the file is missing, the revision
-/// counts as replaced just now, and the file is written.
+/// is the revision's file in the entry's directory `retired`. The file's modification time says
+/// when the revision was replaced, and the file contains the boot ID of that time. If the file is
+/// missing, the revision counts as replaced just now, and the file is written.
 fn read_or_create_marker(marker: &Path) -> OldRevision {
     let boot_id = fs::read(BOOT_ID_FILE).unwrap_or_default();
     let mut is_first_sweep = false;
@@ -369,7 +369,7 @@ mod tests {
     fn a_revision_counts_as_unused_only_if_its_users_would_be_visible() {
         use MountCoverage::{Claims, Containers, Nothing};
         use Usage::{Mounted, Unknown, Unused};
-        for (id, visibility, has_claims, is_removed, expected) in [
+        for (id, coverage, has_claims, is_removed, expected) in [
             ("mounted", Nothing, false, true, Mounted),
             ("mounted", Claims, true, false, Mounted),
             ("other", Claims, true, false, Unused),
@@ -380,7 +380,7 @@ mod tests {
         ] {
             let mounts = Mounts {
                 revisions: ["mounted".to_owned()].into(),
-                coverage: visibility,
+                coverage,
             };
             let retention = Retention {
                 has_claims,
@@ -389,7 +389,7 @@ mod tests {
             let usage = retention.usage(id, is_removed, &mounts);
             assert_eq!(
                 usage, expected,
-                "{id} {visibility:?} {has_claims} {is_removed}"
+                "{id} {coverage:?} {has_claims} {is_removed}"
             );
         }
     }

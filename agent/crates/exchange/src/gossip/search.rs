@@ -244,8 +244,8 @@ impl HolderSearch {
     }
 
     /// Asks `member` for its pieces, and has it relay the request to `relay_to`. Returns `false` if
-    /// `member` has not done that: its release does not support searches, or it has left the
-    /// cluster and `relay_to` is not empty.
+    /// `member`'s release does not support searches. If `member` has left the cluster, nobody is
+    /// asked, and the result is `true` only if `relay_to` is empty.
     async fn ask(
         &self,
         task: TaskId,
@@ -296,8 +296,9 @@ impl HolderSearch {
 
 /// Divides `members` into at most [`FAN_OUT`] groups, and returns each with its relay.
 ///
-/// The relay's position in its group depends only on `me`, this node's ID, and on the group's size.
-/// A node therefore reuses its connections, and different nodes choose different relays.
+/// The relay's position in its group depends only on the group's size and on this node's ID, `me`.
+/// A node therefore asks the same relays in each search and reuses its connections, while different
+/// nodes choose different relays.
 fn groups(me: NodeId, members: &[NodeId]) -> Vec<(NodeId, Vec<NodeId>)> {
     let position = usize::from(u16::from_le_bytes([me.as_bytes()[0], me.as_bytes()[1]]));
     let groups = members.chunks(members.len().div_ceil(FAN_OUT).max(1));

@@ -26,7 +26,8 @@ use crate::settings::ProxySettings;
 /// The start of an `Authorization` that holds a sealed password.
 pub const SEALED_PASSWORD_PREFIX: &str = "DarterSealed ";
 
-/// Seals a node's passwords for the agents whose `ProxySettings` it was created from.
+/// Seals a node's passwords, so that an agent with the `ProxySettings` given to [`Self::new`] can
+/// open them.
 pub struct PasswordSealer {
     mirror: Mirror,
     /// The keys with which an agent seals URLs, tokens and passwords.
@@ -56,6 +57,8 @@ impl PasswordSealer {
         let uri = format!("/v2/?{NS_PARAMETER_PREFIX}{registry}")
             .parse()
             .ok()?;
+        // A port of the agent can mirror one fixed registry. Here the `ns` parameter names the
+        // registry instead.
         let mirror_port_registry = None;
         let request = self
             .mirror
@@ -134,7 +137,8 @@ pub(super) fn node_identity_for(
     // The password goes only to the registry in the image's name, and never to a pull-through
     // cache. It is sent without TLS only if the operator has set `insecure_http`, and not because a
     // client asks for `http://`. So the request must go to the same server as the registry's
-    // `https://` URL does, once `is_same_server` has applied that setting to both.
+    // `https://` URL. `is_same_server` applies `insecure_http` to both URLs before it compares
+    // them.
     let registry = &client_request.contacted_server;
     let https_url = Server::https(&registry.authority()).ok()?.url("/")?;
     let may_receive_password = *registry == client_request.named_server

@@ -84,7 +84,8 @@ impl Adapters {
                 client_request,
             )),
             // A client on another machine may only download from a server that the index links to.
-            // `required_link` names the page of the index that must have that link.
+            // For such a download, `required_link` names the page of the index that must have that
+            // link.
             Item::Index(index, required_link) => Box::new(IndexRequest {
                 services,
                 hosts: &self.linked_hosts,

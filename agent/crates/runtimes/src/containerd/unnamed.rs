@@ -2,10 +2,10 @@
 //! arguments of `darter node configure` nor in the agent's configuration.
 //!
 //! containerd's setting `config_path` lists directories, each of which can have a subdirectory with
-//! a `hosts.toml` for each registry. containerd uses only the first subdirectory that it finds,
-//! which so *shadows* those in later directories. The subdirectory `_default` matches any registry,
-//! and covers most unnamed ones. A registry with its own subdirectory or its own credentials needs
-//! its own `hosts.toml`.
+//! a `hosts.toml` for each registry. For a registry, containerd uses only the first subdirectory
+//! that matches. That subdirectory *shadows* those in later directories. The subdirectory
+//! `_default` matches any registry, and covers most unnamed ones. A registry with its own
+//! subdirectory or its own credentials needs its own `hosts.toml`.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -66,9 +66,9 @@ pub(super) fn plan(
     for (name, host) in registries_with_own_settings(setup, lookup)? {
         let settings = match lookup.find(root, &name) {
             Ok(settings) => settings,
-            // `_default` is in the last directory of `config_path`, so it cannot shadow this
-            // registry's settings. So only this registry is left unconfigured, and reported as an
-            // error.
+            // `_default` is in the last directory of `config_path`, where it cannot shadow this
+            // registry's unreadable settings. It can therefore still be written. Only this registry
+            // is left unconfigured, and reported as an error.
             Err(error) if is_default_in_last_folder => {
                 plan.refused.push((name, error));
                 continue;
@@ -87,7 +87,8 @@ pub(super) fn plan(
             }),
         };
         let Err(error) = planned else { continue };
-        // An error that is a `Problem` says that the agent would bypass the registry's mirror.
+        // If the error has the type `Problem`, the registry has a mirror that the agent would
+        // bypass.
         let cause = error
             .downcast_ref::<Problem>()
             .map(|problem| format!("{}. {HOW_TO_SHARE_MIRRORED}", problem.cause));
@@ -118,20 +119,21 @@ pub(super) fn plan(
         text,
         default_settings.mode,
     ));
-    // Some versions of containerd take the whole list in `config_path` for one path, so `_default`
-    // gets a link below that path too. It belongs to no single registry.
-    let registry = None;
-    link_below_unsplit_config_path(setup, lookup, &default_settings.folder, registry, plan)
+    // Some versions of containerd take a list such as `/a:/b` in `config_path` for a single path,
+    // and so look for `/a:/b/_default`. A link there leads to the real `_default`.
+    let no_registry = None;
+    link_below_unsplit_config_path(setup, lookup, &default_settings.folder, no_registry, plan)
 }
 
 /// Returns the settings of `_default`, with the directory into which to write them.
 ///
-/// `_default` shadows all later directories of `config_path`, so it belongs in the last one. It
-/// goes into the first one instead if the operator has yet to set `config_path`, because containerd
-/// may then read only that one. It also goes into the first one on a host with dockerd. The last
-/// directory may be /etc/docker/certs.d, where dockerd would read `_default` too, and then ignore
-/// its own mirrors. Finally, it goes into the first one if any directory before the last has a
-/// `_default` already.
+/// `_default` shadows all later directories of `config_path`, so it belongs in the last directory.
+/// It goes into the first directory instead in three cases:
+///
+/// - The operator has yet to set `config_path`. containerd may then read only the first directory.
+/// - The host has dockerd. The last directory may be /etc/docker/certs.d, where dockerd would read
+///   `_default` too, and then ignore its own mirrors.
+/// - A directory before the last has a `_default` already.
 fn find_default_settings(
     setup: &RuntimeSetup<'_>,
     lookup: &HostsLookup,
