@@ -8,7 +8,8 @@
 //! many pieces at once as its peer delivers in
 //! [`Tuning::batch_time`](crate::tuning::Tuning::batch_time). A batch lies within an aligned group
 //! of pieces: the group's piece count is a power of two, and its first index is a multiple of that
-//! count. The pieces of a batch thus stay together as they pass from member to member.
+//! count, as with pieces 8 to 11. Members thus cut their batches at the same places, and the pieces
+//! of a batch stay together as they pass from member to member.
 
 use std::time::Duration;
 
@@ -18,8 +19,8 @@ use darter_tracker::{Geometry, PieceIndex, PieceRange, PieceSizeRule};
 pub const BYTES_MAX: u32 = 4 * 1024 * 1024;
 
 /// Limit on the bytes of a batch that a run reads from an upstream. Many runs may each have a batch
-/// in memory at the same time. The limit is the size of a huge page, which costs less CPU time than
-/// the same memory in small pages.
+/// in memory at the same time. The limit is the size of one of the kernel's huge pages. Faulting in
+/// one huge page costs less CPU time than faulting in the same memory in small pages.
 const RUN_BATCH_BYTES_MAX: u32 = 2 * 1024 * 1024;
 
 /// Limit on the pieces of a batch. Longer batches save no noticeable time.
@@ -54,10 +55,10 @@ pub fn piece_count_max(geometry: &Geometry) -> u32 {
 
 /// Returns the fewest pieces that a batch should have, for a part of a file of `file_length` bytes.
 ///
-/// A *part* is a slice of a large file that is shared as a task of its own. It has the small pieces
-/// that suit its own length, and must keep them, because members of earlier releases rely on that
-/// layout. To make up for that, each of its batches is as large as one piece of the whole file
-/// would be.
+/// A *part* is a slice of a large file that is shared as a task of its own. Piece sizes grow with a
+/// task's length, so a part has smaller pieces than the whole file would have, and needs more
+/// turns. Its piece size cannot change, because members of earlier releases rely on it. Instead,
+/// each of its batches is as large as one piece of the whole file would be.
 pub(crate) fn piece_count_min_for_part(geometry: &Geometry, file_length: u64) -> u32 {
     let file_piece_bytes = PieceSizeRule::Auto.piece_size(file_length).bytes();
     allowed_piece_count(geometry, file_piece_bytes / geometry.piece_size().bytes())
@@ -96,8 +97,8 @@ pub(crate) fn trim(
 }
 
 /// Returns the number of pieces for the next batch from a peer that has delivered `delivered_count`
-/// pieces in `duration`. The result is at most twice `previous_count`, which is the number that was
-/// chosen before.
+/// pieces in `duration`. At that rate, the next batch should take `target_duration`. The result is
+/// at most twice `previous_count`, which is this function's previous result for the peer.
 pub(crate) fn next_piece_count(
     previous_count: u32,
     delivered_count: u32,
@@ -120,6 +121,7 @@ mod tests {
     #[test]
     fn a_batch_stays_within_the_limits_and_the_blob() {
         let unusable_piece = PieceIndex(100);
+        // `first` and `count` describe the batch before it is trimmed.
         let trimmed_count = |blob_pieces: u64, piece_kib: u32, first, count| {
             let size = PieceSize::new(piece_kib << 10).unwrap();
             let geometry = Geometry::new(blob_pieces * u64::from(size.bytes()), size).unwrap();
@@ -159,7 +161,8 @@ mod tests {
     }
 
     #[test]
-    fn batches_grow_with_the_link() {
+    fn batch_sizes_follow_the_speed_of_the_link() {
+        // Returns the pieces per batch after eight batches, if each piece takes `piece_micros`.
         let settled_count = |piece_micros: u32| {
             (0..8).fold(1, |count, _| {
                 let duration = Duration::from_micros(1) * piece_micros * count;
@@ -171,7 +174,7 @@ mod tests {
         assert_eq!(
             next_piece_count(16, 16, second, second / 40),
             1,
-            "and shrink"
+            "a slow delivery shrinks the next batch"
         );
         assert_eq!(next_piece_count(1, 1, Duration::ZERO, second), 2);
     }

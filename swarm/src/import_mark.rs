@@ -23,8 +23,9 @@ pub(crate) fn add_to_each(sources: Vec<PieceSource>) -> Vec<PieceSource> {
     sources.into_iter().flat_map(with_mark).collect()
 }
 
-/// Returns a list with only a mark, and no real entry. It just tells a member that `node`, which is
-/// in another zone, is pulling the task too.
+/// Returns a list with only a mark, and no real entry. It tells a member that `node`, which is in
+/// another zone, is pulling the task too. A member that is alone in its zone would otherwise
+/// conclude that no peer can deliver, and give up early if the upstream fails.
 pub(crate) fn without_pieces(node: NodeId) -> Vec<PieceSource> {
     let pieces = PieceRange {
         first: PieceIndex(0),

@@ -2,9 +2,10 @@
 //! this node was isolated (cut off from its peers), and when a home broadcasts a query for a blob's
 //! holders (`EventBody::Recover`).
 //!
-//! Only homes of earlier releases broadcast that query. They do not search for holders, and learn
-//! of stored blobs only from these reports. The reports also refresh what this node announces in
-//! gossip. Running pulls report to their homes themselves.
+//! Only homes of earlier releases broadcast that query. They lack the search of this release, in
+//! which a home asks the members directly (`swarm::node::search`). So they learn of stored blobs
+//! only from these reports. A home may respond to a report by asking this node to announce the blob
+//! in gossip. Running pulls report to their homes themselves.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -54,7 +55,7 @@ struct HolderQuery {
     due: Instant,
 }
 
-/// The handles needed to report to homes.
+/// Reports this node's stored blobs to their homes.
 pub(super) struct BlobReporter {
     pub(super) gossip: Arc<Gossip>,
     pub(super) tracker: Arc<GossipTracker>,
@@ -65,8 +66,8 @@ pub(super) struct BlobReporter {
 impl BlobReporter {
     /// Reports the blobs that were in the cache at the agent's start to their homes, and replies to
     /// the queries of homes. When members join, it reports the blobs whose home is now one of them.
-    /// After an isolation, it reports everything again. Those reports also show whether the node is
-    /// still cut off. Returns when gossip has ended.
+    /// After an isolation, it reports everything again. An isolation can also end by a timeout, so
+    /// those reports test whether the homes are reachable again. Returns when gossip has ended.
     pub(super) async fn run(&self) {
         let mut roster = self.gossip.roster();
         let mut events = self.gossip.subscribe_to_membership();
@@ -87,10 +88,10 @@ impl BlobReporter {
             let has_member_left = !previous_members.is_subset(&members);
             previous_members = members;
             if is_first_report || has_member_left || !joined.is_empty() {
-                // When a member leaves, the new homes of its tasks can search for the holders. But
-                // no home searches for a large file (see `report_blobs`), because members ask for
-                // its parts instead, each of which is a task of its own. So large files are
-                // reported whenever a member has left.
+                // When a member leaves, the new homes of its tasks can search for the holders.
+                // Large files (see `report_blobs`) are the exception. A member that wants one only
+                // asks the home whether it knows a holder, and otherwise pulls the file's parts,
+                // which are other tasks. So large files are reported whenever a member has left.
                 let is_selected = |home, is_large_file| {
                     is_first_report || joined.contains(&home) || has_member_left && is_large_file
                 };
@@ -133,8 +134,8 @@ impl BlobReporter {
     }
 
     /// Reports the local blobs for which `is_selected` is true. That function receives the blob's
-    /// home, and whether the blob is a *large file*: one without a digest that is stored whole, but
-    /// normally shared in parts.
+    /// home, and whether the blob is a *large file*: a file without a digest that this node stores
+    /// as one task, although a file of its length is normally shared in parts.
     async fn report_blobs(&self, is_selected: impl Fn(NodeId, bool) -> bool) {
         for (task, geometry) in self.store.recent_tasks(REPORTED_BLOBS_MAX) {
             let Some(home) = self.tracker.home(&task) else {
@@ -231,8 +232,9 @@ async fn sleep_until(at: Option<Instant>) {
     }
 }
 
-/// Waits until the other members are known or probably do not exist. Until then this node is the
-/// home of every task.
+/// Waits until the other members are known, or for at most `MEMBERS_WAIT_MAX`, after which there
+/// probably are none. While this node knows no other member, it takes itself for the home of every
+/// task.
 pub(super) async fn wait_for_members(mut roster: watch::Receiver<Arc<Roster>>) {
     let settled = async {
         // An error means that gossip has ended.

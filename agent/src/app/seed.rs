@@ -3,8 +3,8 @@
 //! digest, so that it can serve other members. It downloads such a blob from its peers as soon as
 //! one of them has all of it.
 //!
-//! A seed's background download never uses the upstream, because no client has given it
-//! credentials.
+//! A background download never uses the upstream. No client has asked the seed for the blob, so the
+//! seed has no credentials for it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,12 +20,12 @@ use tokio::task::JoinSet;
 /// waiting clients.
 const PULLS_MAX: usize = 4;
 
-/// The limit on the blobs that wait for a background pull. A further blob is skipped, unless it is
-/// announced again once the queue has space.
+/// The limit on the blobs that wait for a background pull. A further blob is skipped, unless it
+/// arrives on `completed_by_members` again once the queue has space.
 const WAITING_MAX: usize = 1024;
 
-/// Fetches the blobs whose home this node is, as they are announced on `completed_by_members`. That
-/// happens when a member has told this home that it has all of the blob.
+/// Fetches each blob that arrives on `completed_by_members`. A blob arrives there when this node is
+/// its home, and a member has reported having all of its pieces.
 pub(super) async fn run(
     mut completed_by_members: broadcast::Receiver<(TaskId, Geometry)>,
     pulls: Arc<Pulls>,

@@ -9,13 +9,13 @@ use serde_json::json;
 /// The length of an abbreviated digest: `sha256:` and twelve hexadecimal digits.
 const SHORT_DIGEST_CHARS: usize = 19;
 
-/// Formats a duration in tenths of a second. From one minute on, it uses minutes and whole seconds.
+/// Formats a duration like `1.5 s`, or from one minute on like `2 min 5 s`.
 pub(super) fn format_duration_ms(ms: u64) -> String {
     let seconds = ms / 1000;
     if seconds >= 60 {
         return format!("{} min {} s", seconds / 60, seconds % 60);
     }
-    // "0.0 s" would look like an error.
+    // The minimum is 0.1 s, because "0.0 s" would look like an error.
     format!("{:.1} s", (ms as f64 / 1000.0).max(0.1))
 }
 

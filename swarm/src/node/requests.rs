@@ -14,8 +14,8 @@ use crate::times;
 use crate::wire::{Call, Reply};
 
 impl Node {
-    /// Tracks a call that the caller sends to `home` for a purpose other than a pull. Its result
-    /// is a [`NodeOutput::Replied`].
+    /// Tracks a call that the caller sends to `home` for a purpose other than a pull. The node
+    /// later outputs the call's reply or failure as a [`NodeOutput::Replied`].
     pub fn track_call_outside_pull(
         &mut self,
         home: NodeId,
@@ -30,8 +30,8 @@ impl Node {
     /// Records that a request is leaving this node.
     pub(super) fn record_sent(&mut self, number: RequestNumber, view: &dyn NodeView) {
         if let Some(request) = self.requests.get_mut(&number) {
-            // `received` counts the packets from the recipient so far. Any packet beyond this count
-            // is a sign of life.
+            // `received` counts the packets from the recipient so far. A higher count later shows
+            // that the recipient is alive.
             request.packets_at_send = view.received(request.to);
             request.packets_at_last_check = request.packets_at_send;
         }
@@ -42,9 +42,9 @@ impl Node {
         let Some(OpenRequest { to, kind, .. }) = self.requests.remove(&number) else {
             return;
         };
-        // While members disagree about a task's home, the members that act as its home exchange
-        // updates. Neither the success nor the failure of such an update affects which homes this
-        // node uses.
+        // While members disagree about a task's home, the members that act as its home send each
+        // other the task's state, in a `HomeUpdate`. Neither the success nor the failure of such an
+        // update affects which homes this node uses.
         if !matches!(kind, RequestKind::HomeUpdate) {
             self.record_home_responded(to);
         }
@@ -97,7 +97,8 @@ impl Node {
                     pull.handle_reply(from, lease, reply, now)
                 });
             }
-            // A peer does not answer a session offer with a `Reply`, so only a failure gets here.
+            // A peer answers a session offer with an `OfferAnswer`, and not with a `Reply`. So only
+            // a failure gets here.
             (RequestKind::Session(task), _) => {
                 self.with_pull_of(&task, now, |pull| {
                     pull.downloader.handle_unreachable(from, now)
@@ -160,12 +161,12 @@ impl Node {
         kind: RequestKind,
         now: Instant,
     ) -> RequestNumber {
-        // Timeouts are checked at each *pulse*, the node's periodic timer, which slows down while
-        // the node is idle.
+        // Timeouts are checked at each *pulse*, a tick of the node's periodic timer. That timer
+        // slows down while the node is idle, and must now run at its normal rate again.
         self.resume_pulses(now);
         self.last_request_number.0 += 1;
-        // A session offer gets more time, because opening a connection to the peer may take two
-        // handshakes (see `Transport::open`).
+        // A session offer gets more time, because the transport may find its connection to the peer
+        // dead, and then has to dial again (see `Transport::open`).
         let first_check_delay = match kind {
             RequestKind::Session(_) => times::TIMEOUT,
             _ => times::GONE,
@@ -222,8 +223,9 @@ impl Node {
         self.record_member_responded(member);
     }
 
-    /// Records that `member` was unreachable. Nothing is recorded if the member has left the
-    /// cluster, or if this node's own process has just stalled.
+    /// Records that `member` was unreachable. Such failures decide whether this node is isolated. A
+    /// failure says nothing about that if the member has left the cluster, or if this node's own
+    /// process has just been frozen or starved of CPU, so it is then ignored.
     pub(super) fn record_member_unreachable(
         &mut self,
         member: NodeId,
@@ -248,8 +250,10 @@ impl Node {
         now: Instant,
     ) {
         if member != self.id && !self.detect_own_stall(now) {
-            // If no packet has arrived since the call, the member's next packet will show that it
-            // was only slow, and will end its silence.
+            // A silent member is skipped as a home for a while. If no packet has arrived from it
+            // since the call, its next packet shows that it was only slow, and ends the skipping
+            // early. If packets have arrived and it still has not answered, further ones prove
+            // nothing.
             let unchanged_packet_count =
                 (view.received(member) == packets_at_send).then_some(packets_at_send);
             self.reachability

@@ -5,11 +5,14 @@ use http::header::{CACHE_CONTROL, PRAGMA};
 
 use crate::headers::list_elements;
 
-/// darter's own directive for requests. It says that the client itself will not ask the original
-/// registry if the pull-through cache in front of that registry fails. The agent then serves a
-/// stale response instead of failing the request. This is a directive because caches and earlier
-/// releases ignore an unknown one. A new header would not do, because an agent of an earlier
-/// release would treat that unknown header as a possible credential.
+/// darter's own directive for requests. If the agent's pull-through cache fails, a client such as
+/// containerd normally *falls back*: it asks the original registry itself. The directive says that
+/// this client will not do so. The agent then serves a stale response instead of failing the
+/// request.
+///
+/// This is a directive because caches and earlier releases ignore unknown directives. A new header
+/// would not do, because an agent of an earlier release would treat that unknown header as a
+/// possible credential.
 pub const NO_FALLBACK_DIRECTIVE: &str = "darter-no-fallback";
 
 /// What a request or a response allows a shared cache, such as the agent, to do.
@@ -22,7 +25,7 @@ pub struct CacheControl {
     pub needs_revalidation: bool,
     /// Nothing may be stored.
     pub no_store: bool,
-    /// The response is for one user.
+    /// The response is for one user, and must not be shared.
     pub is_private: bool,
     /// The response may be shared although its request had credentials.
     pub is_public: bool,

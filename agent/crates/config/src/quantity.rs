@@ -15,7 +15,7 @@ pub(crate) enum UnitBase {
     Binary,
 }
 
-/// The unit prefixes, in ascending powers of the base.
+/// The first letters of kilo, mega, giga, tera and peta, in ascending powers of the base.
 const PREFIXES: &str = "kmgtp";
 
 /// The names of each unit of duration, with its length in milliseconds. The names are those of
@@ -54,7 +54,7 @@ fn unit_bytes(unit: &str, base: UnitBase) -> Option<u64> {
         return Some(1);
     }
     let power = PREFIXES.find(unit.chars().next()?)? + 1;
-    // What follows the prefix decides the base: `i` or `iB`, or else nothing or `B`.
+    // `Gi` and `GiB` always use 1024. `G` and `GB` use the caller's `base`.
     let base_value: u64 = match (unit.get(1..)?, base) {
         ("i" | "ib", _) | ("" | "b", UnitBase::Binary) => 1024,
         ("" | "b", UnitBase::Decimal) => 1000,

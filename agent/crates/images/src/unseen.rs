@@ -1,6 +1,7 @@
-//! The *unseen* names: those of containerd's images that were pulled without the agent seeing it.
-//! For each, this module records when the agent last asked the registry to confirm the name (see
-//! `confirm`). A name's *target* is the digest of the manifest or index that it points to.
+//! Tracks the *unseen* names: the names of images that containerd has pulled without the agent. For
+//! each, this module records when the agent last asked the registry to *confirm* the name, which
+//! means to serve its manifest (see `confirm`). A name's *target* is the digest of the manifest or
+//! index that it points to.
 //!
 //! The names are saved on disk, so that a restart of the agent does not repeat a request that the
 //! registry has refused. Each name also has the time at which containerd assigned it. If the time
@@ -32,7 +33,7 @@ struct UnseenName {
     target: Digest,
     /// When containerd gave the name this target.
     named_at: SystemTime,
-    /// When the registry was last asked to confirm the name. The default time means never.
+    /// When the registry was last asked to confirm the name, or `WallTime::default()` if never.
     asked_at: WallTime,
 }
 
@@ -54,7 +55,8 @@ impl UnseenPulls {
 
     /// Updates the names from containerd's `images`, which must be sorted by `named_at`, newest
     /// first. `confirmed` has the names that a registry has confirmed, according to the facts. Such
-    /// a name is not added, but stays if it is already tracked with the same target.
+    /// a name is not added. It stays if it is already tracked with the same target, because its
+    /// `named_at` is still needed.
     pub(crate) fn update(&self, images: &[Image], confirmed: &BTreeSet<ImageName>) {
         let mut names = lock(&self.names);
         let before = std::mem::take(&mut *names);
@@ -82,7 +84,8 @@ impl UnseenPulls {
         (unseen.target == target).then_some(unseen.named_at)
     }
 
-    /// Returns when the registry was last asked to confirm the name. The default time means never.
+    /// Returns when the registry was last asked to confirm the name, or `WallTime::default()` if it
+    /// was never asked.
     pub(crate) fn registry_asked_at(&self, name: &ImageName) -> WallTime {
         let asked_at = lock(&self.names).get(name).map(|unseen| unseen.asked_at);
         asked_at.unwrap_or_default()
@@ -106,8 +109,8 @@ impl UnseenPulls {
     }
 }
 
-/// Returns an image's own name, and a name by digest for each of its manifests, each with its
-/// target.
+/// Returns an image's own name, and a name of the form `REPOSITORY@DIGEST` for each of its
+/// manifests. Each name is paired with its target.
 pub(crate) fn names_with_digests(image: &Image) -> Vec<(ImageName, Digest)> {
     let by_own_name = image.root().map(|root| (image.name.clone(), root.digest));
     let manifests = image

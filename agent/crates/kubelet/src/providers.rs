@@ -16,7 +16,7 @@ use crate::provider::Provider;
 #[derive(Debug)]
 pub struct CredentialProviders {
     providers: Vec<Provider>,
-    /// Why the configuration is unusable.
+    /// Why the kubelet's configuration is unusable, if it is.
     config_problem: Option<String>,
 }
 
@@ -86,9 +86,9 @@ impl CredentialProviders {
                 None => Renewal::Unavailable,
             }
         };
-        // After `note_refusal`, a provider's response is reused while it is only seconds old, even
-        // beyond its cache duration. Otherwise a registry that goes on refusing could make the
-        // provider run for every request.
+        // A registry that goes on refusing must not make a provider run for every request. So after
+        // `note_refusal`, the provider's newest response is reused for a few seconds from when it
+        // was issued, even if the provider has specified a shorter cache duration.
         for provider in self.matching(repository) {
             provider.note_refusal(repository);
         }

@@ -27,7 +27,7 @@ pub type ResponseBody = UnsyncBoxBody<Bytes, BoxError>;
 pub(crate) type Chunks = BoxStream<'static, Result<Bytes, BoxError>>;
 
 /// The timeout for a client that stalls in its request body while the upstream is ready for more.
-/// It equals the idle timeout between requests.
+/// It equals the timeout for a client's connection that is idle between requests.
 pub(crate) const BODY_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A client stalled in the middle of its request.
@@ -166,12 +166,12 @@ pub(crate) fn streamed_with_abort_log(
 }
 
 /// Withholds the last chunk until the whole stream has matched `digest`, so that corrupt data never
-/// looks like a success. `length` is the number of bytes that the client was promised. It stops
-/// reading after that many.
+/// looks like a success. `length` is the number of bytes that the client was promised, if known.
+/// The stream fails if `chunks` has more.
 pub(crate) fn verified(chunks: Chunks, digest: Digest, length: Option<u64>) -> Chunks {
     // Excess bytes must fail the stream here. `verify_digest` withholds a chunk only until the next
-    // one arrives. An excess chunk would thus release the chunk that completes the promised length,
-    // before the digest is checked.
+    // one arrives. An excess chunk would thus release the chunk that completes the promised length.
+    // The client would then stop reading and see a success, before the digest is checked.
     let mut remaining_bytes = length.unwrap_or(u64::MAX);
     let length_checked = chunks.map(move |chunk| {
         let chunk = chunk?;
@@ -185,8 +185,8 @@ pub(crate) fn verified(chunks: Chunks, digest: Digest, length: Option<u64>) -> C
     })
 }
 
-/// Wraps a body so that `report` runs, and its future completes, before the client sees an error.
-/// `report` gets the error and the number of bytes sent so far.
+/// Wraps a body so that an error is passed to `report`, with the number of bytes sent so far. If
+/// `report` returns a future, the client sees the error only after that future has completed.
 pub(crate) fn reporting_errors(
     body: ResponseBody,
     report: impl Fn(&BoxError, u64) -> Option<BoxFuture<'static, ()>> + Send + 'static,
@@ -294,15 +294,18 @@ mod tests {
 
     #[test]
     fn a_body_of_the_wrong_length_is_aborted() {
-        for (length, received, error) in [
+        for (promised_length, received, error) in [
             (None, "abcde", None),
             (Some(5), "abcde", None),
             (Some(7), "abcde", Some(AbortError::MissingBytes(2))),
             (Some(4), "abc", Some(AbortError::ExcessBytes)),
         ] {
             // `counted` must pass on the length and the error. `drop` discards the counts.
-            let body = counted(streamed(chunks(&["ab", "c", "", "de"]), length), drop);
-            assert_eq!(body.size_hint().exact(), length);
+            let body = counted(
+                streamed(chunks(&["ab", "c", "", "de"]), promised_length),
+                drop,
+            );
+            assert_eq!(body.size_hint().exact(), promised_length);
             assert_eq!(read_until_abort(body), (received.into(), error));
         }
     }

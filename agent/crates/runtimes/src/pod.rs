@@ -2,7 +2,7 @@
 //! `darter pod containerd` configures CRI-O too.
 //!
 //! The agent starts even if the runtime cannot be configured, and the runtime then pulls from the
-//! registry. Any steps that remain for the operator appear in the container's log, in its
+//! registry. Any steps that remain for the operator appear in the init container's log, in its
 //! termination message and in the agent's status.
 
 use std::fs;
@@ -58,8 +58,8 @@ pub async fn configure(args: &ContainerdArgs) -> String {
             "this node does not run CRI-O, so it was left unchanged: set containerd=true".to_owned()
         }
         Some(Ok(config)) => unattended::configure(&configure_args, config, &rerun_step(args)).await,
-        // The agent of the previous pod, which this pod replaces, keeps running. So the runtime's
-        // configuration files must stay as they are.
+        // With an invalid configuration, this pod's agent will fail to start. The agent of the
+        // previous pod then keeps running, so the runtime's files must stay as they are.
         Some(Err(problems)) => format!(
             "this node was left unchanged, because the agent's configuration is invalid\n{problems}"
         ),
@@ -74,6 +74,7 @@ fn node_configure_args(args: &ContainerdArgs) -> NodeConfigureArgs {
     let is_crio = flavour.is_none()
         && (root_mount(&mounts).is_some_and(|line| line.contains(CRIO_STORAGE_DIR))
             || RuntimeKind::detect(&args.root) == RuntimeKind::Crio);
+    // `RegistryChoice::All` is valid only for containerd.
     let all_registries = (args.all_registries && !is_crio).then_some(RegistryChoice::All);
     NodeConfigureArgs {
         runtime: if is_crio {
@@ -85,8 +86,9 @@ fn node_configure_args(args: &ContainerdArgs) -> NodeConfigureArgs {
         registries: Vec::from_iter(all_registries),
         containerd: flavour,
         no_runtime_blobs: false,
-        // If the agent were CRI-O's proxy, CRI-O would need it to pull the agent's own image. Every
-        // pull would also fail after darter is uninstalled, until CRI-O restarts.
+        // CRI-O gets the agent only as a mirror, which it skips while the agent is down. If the
+        // agent were its `HTTPS_PROXY`, CRI-O would need a running agent to pull the agent's own
+        // image. Every pull would also fail after darter is uninstalled, until CRI-O restarts.
         mirrors_only: is_crio,
         as_proxy: false,
         no_proxy: Vec::new(),
@@ -113,8 +115,9 @@ fn root_mount(mounts: &str) -> Option<&str> {
     lines.find(|line| line.split(' ').nth(4) == Some("/"))
 }
 
-/// Detects the containerd that runs this container. It goes by the mounts, because a node may have
-/// leftover directories of other containerd installations.
+/// Detects the containerd that runs this container. The mount options of the container's root file
+/// system have paths in that containerd's data directory. Looking for directories on the node would
+/// be unreliable, because other installations of containerd may have left theirs behind.
 fn containerd_from_mounts(mounts: &str) -> Option<ContainerdFlavour> {
     let root_line = root_mount(mounts)?;
     let flavours = ContainerdFlavour::value_variants().iter().copied();
@@ -155,16 +158,16 @@ mod tests {
 
     #[test]
     fn the_containerd_is_detected_from_the_mounts() {
-        // `state` is the directory in which the runtime has its snapshots.
-        let mounts = |state: &str| {
+        let mounts = |snapshotter_dir: &str| {
             format!(
                 "335 250 0:63 / / ro,relatime master:74 - overlay overlay \
-                 rw,lowerdir=1/fs,upperdir={state}/snapshots/96/fs\n336 335 0:67 / /proc rw - proc \
-                 proc rw\n337 335 8:1 /var/lib/rancher/k3s/a /host/var rw - ext4 /dev/sda1 rw\n"
+                 rw,lowerdir=1/fs,upperdir={snapshotter_dir}/snapshots/96/fs\n\
+                 336 335 0:67 / /proc rw - proc proc rw\n\
+                 337 335 8:1 /var/lib/rancher/k3s/a /host/var rw - ext4 /dev/sda1 rw\n"
             )
         };
         let overlay = "io.containerd.snapshotter.v1.overlayfs";
-        for (state, flavour) in [
+        for (snapshotter_dir, flavour) in [
             (
                 format!("/var/lib/containerd/{overlay}"),
                 Some(ContainerdFlavour::System),
@@ -179,7 +182,11 @@ mod tests {
             ),
             ("/data/docker/overlay2".to_owned(), None),
         ] {
-            assert_eq!(containerd_from_mounts(&mounts(&state)), flavour, "{state}");
+            assert_eq!(
+                containerd_from_mounts(&mounts(&snapshotter_dir)),
+                flavour,
+                "{snapshotter_dir}"
+            );
         }
         assert_eq!(containerd_from_mounts(""), None);
     }

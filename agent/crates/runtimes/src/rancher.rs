@@ -1,9 +1,10 @@
 //! Configures the containerd of k3s and RKE2, which are Rancher's *distributions* of Kubernetes.
 //!
 //! At each start, a distribution regenerates the `hosts.toml` of each registry in
-//! `registries.yaml`, and leaves the directories of other registries alone. So a listed registry is
-//! configured in `registries.yaml`, and any other one in its own `hosts.toml` if possible (see
-//! `plan_hosts_file`). For the behaviour of k3s, see `cleanContainerdHosts` in
+//! `registries.yaml`, and leaves the directories of other registries alone. So if `registries.yaml`
+//! lists a registry, this module adds the agent there. For any other registry, it writes a
+//! `hosts.toml` if possible (see `plan_hosts_file`). For the behaviour of k3s, see
+//! `cleanContainerdHosts` in
 //! <https://github.com/k3s-io/k3s/blob/06ea261ce3f10517abfdc3532f5a1c56db06adc2/pkg/agent/containerd/config.go>
 //!
 //! `registries.yaml` belongs to the operator and may have comments, so this module edits its lines
@@ -39,8 +40,8 @@ const WILDCARD: &str = "*";
 /// The default ports at which k3s and RKE2 serve their embedded mirror.
 const EMBEDDED_MIRROR_PORTS: [u16; 2] = [6443, 9345];
 
-/// `HostsConfig::find` searches only the distribution's `certs.d`, and no further directory.
-const NO_FALLBACKS: &[PathBuf] = &[];
+/// The directories that `HostsConfig::find` is to search after the distribution's `certs.d`: none.
+const NO_FURTHER_FOLDERS: &[PathBuf] = &[];
 
 /// Returns the path of the `registries.yaml` of a distribution, which is k3s or RKE2.
 pub(super) fn registries_yaml_path(kind: ContainerdFlavour) -> PathBuf {
@@ -61,12 +62,12 @@ pub(super) fn generated_folder(kind: ContainerdFlavour) -> PathBuf {
 /// requires the node's client certificate. k3s has had such a mirror since 1.26.13:
 /// <https://github.com/k3s-io/docs/blob/116507ceb37fcbd1812c8c12734390d186bbc134/docs/installation/registry-mirror.md>
 pub(super) fn check_no_embedded_mirror(hosts: &HostsConfig) -> Result<(), Problem> {
-    let has_generated_hosts =
+    let owns_hosts_folder =
         |kind: &ContainerdFlavour| hosts.folder.starts_with(generated_folder(*kind));
     let kinds = [ContainerdFlavour::K3s, ContainerdFlavour::Rke2];
     let Some(kind) = kinds
         .into_iter()
-        .find(has_generated_hosts)
+        .find(owns_hosts_folder)
         .map(|kind| command_line_name(&kind))
     else {
         return Ok(());
@@ -100,7 +101,8 @@ pub(super) fn check_no_embedded_mirror(hosts: &HostsConfig) -> Result<(), Proble
     ))
 }
 
-/// Returns a warning for each edited file that the distribution replaces when it starts.
+/// Returns a warning for each of `files` that the distribution has generated. The distribution
+/// replaces such a file when it starts, which undoes this command's edit.
 pub(super) fn regeneration_warnings(kind: ContainerdFlavour, files: &[DesiredFile]) -> Vec<String> {
     let kind = command_line_name(&kind);
     let files = files.iter();
@@ -134,7 +136,9 @@ pub(super) fn plan(
     for host in registries {
         plan.add_or_refuse(setup, host, |plan| {
             let name = registry_name(host);
-            if let Ok(hosts) = HostsConfig::find(&setup.root, &certs_folder, NO_FALLBACKS, &name) {
+            if let Ok(hosts) =
+                HostsConfig::find(&setup.root, &certs_folder, NO_FURTHER_FOLDERS, &name)
+            {
                 check_no_embedded_mirror(&hosts)?;
             }
             if let Some(file) = plan_hosts_file(setup, kind, &yaml_settings, host)? {
@@ -163,8 +167,8 @@ pub(super) fn plan(
         ),
         format!("run {}", kind.restart_command(&setup.root)),
     );
-    // The problem is reported only for those registries in `not_in_effect` that later fail the test
-    // of the module `connection`.
+    // The module `connection` later tests whether containerd pulls through the agent. The problem
+    // is reported only for those registries in `not_in_effect` that fail that test.
     plan.likely_test_failure_causes
         .push(LikelyCause::for_registries(&not_in_effect, problem));
     plan.files
@@ -183,14 +187,15 @@ fn with_agent(
 ) -> anyhow::Result<String> {
     let agent_url = setup.agent_url();
     if let Some(cert) = setup.tls_cert() {
-        let at = setup.proxy_address();
+        let agent_address = setup.proxy_address();
         let cert = cert.display();
-        let ca_file = &parse_yaml(path, text)?["configs"][at.to_string()]["tls"]["ca_file"];
+        let ca_file =
+            &parse_yaml(path, text)?["configs"][agent_address.to_string()]["tls"]["ca_file"];
         if ca_file.is_null() {
             bail!(
                 "the agent serves TLS (proxy.tls), for which {} needs its certificate. Add this \
-                 there, and run this again:\nconfigs:\n  \"{at}\":\n    tls: {{ca_file: \
-                 \"{cert}\"}}",
+                 there, and run this again:\nconfigs:\n  \"{agent_address}\":\n    tls: \
+                 {{ca_file: \"{cert}\"}}",
                 path.display()
             );
         }
@@ -206,12 +211,13 @@ fn with_agent(
     } else {
         registry_entry.clone()
     };
+    let hosts_document = generated_hosts(&settings, &effective_entry);
     // This is the host that containerd would ask without the agent: the registry, or a mirror of
     // the operator's.
-    let hosts_document = generated_hosts(&settings, &effective_entry);
     let upstream = upstream::find(setup, path, &hosts_document, host)?;
     // `rewrite` changes the repository names in the requests to all endpoints, including the agent.
-    // Those names suit the operator's mirror, but not the registry itself.
+    // The agent passes the changed names on to `upstream`. They are right for the operator's
+    // mirror, but wrong for the registry itself.
     if !upstream.is_operator_mirror
         && effective_entry
             .get("rewrite")
@@ -236,7 +242,7 @@ fn with_agent(
     } else {
         with_endpoint(text, &name, &agent_url)
     };
-    let lines = render_entry("  ", &name, &entry);
+    let entry_yaml = render_entry("  ", &name, &entry);
     // The edit of the text is only accepted if it parses to exactly the intended settings.
     let mut intended_settings = mapping(path, Some(&settings))?;
     let mut mirrors = mirrors;
@@ -248,7 +254,7 @@ fn with_agent(
         .with_context(|| {
             format!(
                 "{} cannot be edited automatically. Add the agent there by hand, before other \
-                     endpoints, and run this again:\nmirrors:\n{lines}",
+                     endpoints, and run this again:\nmirrors:\n{entry_yaml}",
                 path.display()
             )
         })
@@ -261,7 +267,12 @@ fn is_in_effect(setup: &RuntimeSetup<'_>, kind: ContainerdFlavour, host: &HostPo
     let folder = generated_folder(kind);
     let agent_url = setup.agent_url();
     let certs_folder = folder.join("certs.d");
-    let hosts = HostsConfig::find(root, &certs_folder, NO_FALLBACKS, &registry_name(host));
+    let hosts = HostsConfig::find(
+        root,
+        &certs_folder,
+        NO_FURTHER_FOLDERS,
+        &registry_name(host),
+    );
     let config = root.read(&folder.join("config.toml")).ok().flatten();
     hosts.is_ok_and(|hosts| hosts.document.to_string().contains(&agent_url))
         || config.is_some_and(|text| text.contains(&agent_url))
@@ -269,8 +280,8 @@ fn is_in_effect(setup: &RuntimeSetup<'_>, kind: ContainerdFlavour, host: &HostPo
 
 /// Plans a registry's own `hosts.toml`. `settings` is the parsed `registries.yaml`. Returns `None`
 /// if the registry has to be configured in `registries.yaml` instead: if the registry or `*` is
-/// listed there, if containerd reads no `hosts.toml`, or if the `hosts.toml` exists with other
-/// contents.
+/// listed there, if containerd has no `config_path` and so reads no `hosts.toml`, or if the
+/// `hosts.toml` exists with other contents.
 fn plan_hosts_file(
     setup: &RuntimeSetup<'_>,
     kind: ContainerdFlavour,
@@ -350,7 +361,8 @@ fn generated_hosts(settings: &Value, entry: &Map<String, Value>) -> DocumentMut 
         let (authority, path) = without_scheme
             .split_once('/')
             .unwrap_or((without_scheme, ""));
-        // k3s uses a non-standard path verbatim; see its `normalizeEndpointAddress`.
+        // k3s uses any path other than `/v2` verbatim (see its `normalizeEndpointAddress`).
+        // `override_path` keeps containerd from appending `/v2`.
         host.insert("override_path", value(!matches!(path, "" | "v2")));
         if settings["configs"][authority]["tls"]["insecure_skip_verify"] == true {
             host.insert("skip_verify", value(true));

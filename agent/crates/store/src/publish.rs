@@ -1,10 +1,10 @@
 //! The on-disk transitions of a blob: publishing, poisoning, and dropping a corrupt piece.
 //!
 //! *Publishing* syncs a complete blob's data file and journal, and moves them from `partial/` to
-//! `blobs/`. Readers and peers do not wait for it: the bytes are verified, and a crash before the
-//! move only means hashing them again. `writeback` decides when a blob is published. *Poisoning*
-//! marks a blob whose bytes are wrong, so that it is not served. Everything here runs on blocking
-//! threads.
+//! `blobs/`. Readers and peers do not wait for publishing, because the bytes are already verified.
+//! After a crash before the move, they are only hashed again. `writeback` decides when a blob is
+//! published. *Poisoning* marks a blob whose bytes are wrong, so that it is not served. Everything
+//! here runs on blocking threads.
 
 use std::sync::Arc;
 
@@ -21,8 +21,8 @@ use super::{verify, writeback};
 /// Marks a blob as complete, which lets readers have its last piece. Then publishes the blob, or
 /// schedules that. The blob must have matched its digest, or have all pieces and no digest.
 ///
-/// `generation` identifies the hashing pass (see the module `digest`). Returns `false` if the bytes
-/// have changed since they were hashed, so hashing must start over.
+/// `generation` identifies the pass that has hashed the whole blob (see the module `digest`).
+/// Returns `false` if the bytes have changed since they were hashed, so hashing must start over.
 pub(super) fn mark_complete_and_publish(
     blob: &Arc<Blob>,
     files: &Arc<BlobFiles>,
@@ -84,15 +84,16 @@ pub(super) fn publish(blob: &Blob, files: &BlobFiles) {
     }
 }
 
-/// Moves the files of a blob, if they are at `from`, it has `expected_status`, and it is still the
-/// store's blob for its task.
+/// Moves the files of a blob. Does nothing unless the files are at `from`, the blob has
+/// `expected_status`, and the store has not removed or replaced the blob.
 fn relocate(
     blob: &Blob,
     expected_status: BlobStatus,
     from: CacheArea,
     to: CacheArea,
 ) -> std::io::Result<()> {
-    // The files are held open, so that readers neither need their names nor wait for the move.
+    // The files are held open during the move. A new reader then shares these handles, and need not
+    // open a file whose path is changing.
     let _open_files = blob.files().map_err(std::io::Error::other)?;
     let changed_directories = {
         let _disk_guard = lock(&blob.context.disk_lock);
@@ -104,8 +105,8 @@ fn relocate(
         let directory = &blob.context.directory;
         let digest = blob.task().digest();
         let changed = directory.relocate(from, to, digest).inspect_err(|_| {
-            // One of the files may have moved. If it cannot be moved back, the blob counts as gone
-            // when its files are next opened.
+            // One of the files may have moved. If it cannot be moved back, the next attempt to open
+            // the files fails, and removes the blob from the store.
             drop(directory.relocate(to, from, digest));
         })?;
         blob.with_state(|state| state.area = to);
@@ -114,9 +115,11 @@ fn relocate(
     changed_directories.sync()
 }
 
-/// Calls `mark_poisoned`, which may set the blob's status to `Poisoned`, and returns whether it has
-/// done so. In that case, removes the files, but remembers the statements that members have signed
-/// about the pieces, which show who is to blame.
+/// Poisons a blob, and returns whether it has done so. `mark_poisoned` decides: it either sets the
+/// status to `Poisoned` and returns `true`, or returns `false`.
+///
+/// A poisoned blob's files are removed. The proofs of its pieces and the names of their guarantors
+/// stay in memory as `poisoned_statements`, because they show which member is to blame.
 pub(super) fn poison(
     blob: &Blob,
     files: &BlobFiles,
@@ -157,12 +160,16 @@ pub(super) fn poison(
 ///
 /// A piece is *forged* if it matches the midstates that a member has vouched for (see
 /// `guarantees`), but not the digest in its proof. If the blob is incomplete, such a piece poisons
-/// the blob, because a repair would let clients finish with the forged bytes that they have already
-/// received.
+/// the blob. Clients may already have received the forged bytes. If the piece were only replaced,
+/// the blob would match its digest, and their downloads would end as a success.
 pub(super) fn drop_corrupt_piece(blob: &Blob, files: &BlobFiles, piece: PieceIndex) {
-    // The lock blocks rewrites of the piece until this function returns, so that a crash cannot
-    // leave the new piece in a published blob. It guards a map from each dropped piece to its
-    // former digest, if that is known.
+    // The lock keeps the replacement piece from being written before the files have left `blobs/`.
+    // Otherwise a crash could leave a published blob with a piece that was never hashed with the
+    // others.
+    //
+    // The lock guards a map from each dropped piece to its former digest, if that is known. The
+    // former digest later shows whether the replacement differs from the bytes that readers have
+    // seen.
     let mut former_digests = lock(&blob.write_lock);
     let is_unconfirmed = blob.is_digest_unconfirmed(piece);
     let vouched_midstates = blob.vouched_midstates(files, piece);

@@ -1,5 +1,6 @@
 //! A *job* unpacks one image, and deletes the leases that are no longer needed. Only one job runs
-//! at a time.
+//! at a time. While containerd pulls any image, the job pauses, so that it does not slow the pull
+//! down.
 //!
 //! A *lease* here is containerd's: it protects blobs and snapshots from the garbage collector. A
 //! *pull* is containerd's pull of an image, except in the type `Pulls`. A *work lease* protects
@@ -29,9 +30,9 @@ use crate::plan::{UnpackState, UnpackStep};
 /// How often a job checks whether containerd is pulling, and whether the disks are full.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// A lease expires by itself this long after the time for which it is needed. A running agent
-/// deletes it before that, at a time when no pull runs, because containerd 1.6 may garbage-collect
-/// an existing snapshot that a running pull is about to reuse.
+/// A lease expires by itself this long after it is no longer needed. The delay lets a running agent
+/// delete the lease first, at a time when no pull runs. If a lease ends during a pull, containerd
+/// 1.6 may garbage-collect a snapshot that the pull is about to reuse.
 const LEASE_EXPIRY_DELAY: Duration = Duration::from_secs(10 * 60);
 
 /// The longest wait for pulls to end. The job then goes on, because some nodes never stop pulling.
@@ -99,12 +100,14 @@ impl UnpackJob {
     /// Deletes the agent's leases that are no longer needed, as [`LeaseView::next_to_delete`]
     /// chooses them.
     pub(super) async fn delete_ended_containerd_leases(&self) -> io::Result<()> {
-        // An image's *top snapshot* is that of its last layer. Those of the pulled images are
-        // needed only if some image lease exists, of whatever age.
+        // An image's *top snapshot* is that of its last layer. The top snapshots of the images that
+        // containerd has pulled show which image leases can be deleted. So containerd is asked for
+        // them only if an image lease exists.
+        let any_age = Duration::ZERO;
         let pulled_top_snapshots = if self
             .list_leases()
             .await?
-            .image_lease_ids(Duration::ZERO)
+            .image_lease_ids(any_age)
             .is_empty()
         {
             BTreeSet::new()
@@ -185,9 +188,10 @@ impl UnpackJob {
         Ok(())
     }
 
-    /// Checks that the disk whose free space is measured is containerd's. If the directory of the
-    /// snapshots cannot be measured, this has containerd store a small blob, which must then appear
-    /// in the configured directory of blobs.
+    /// Checks that the disk whose free space is measured is containerd's. That is certain if the
+    /// agent can see containerd's directory of snapshots. Otherwise only the configured directory
+    /// of blobs is measured. This function then makes containerd store a small blob, which must
+    /// appear in that directory.
     async fn check_disk_is_containerds(
         &self,
         leased_client: &RuntimeClient,
@@ -195,7 +199,8 @@ impl UnpackJob {
         if self.disks.can_measure_snapshots().await {
             return Ok(());
         }
-        // The ID serves only as content that no earlier blob has.
+        // No lease is created here. A new lease ID is just a unique text, so no existing blob has
+        // this content.
         let test_blob = Bytes::from(leases::new_work_lease_id());
         let digest = sha256(&test_blob);
         let length = test_blob.len() as u64;
@@ -210,16 +215,16 @@ impl UnpackJob {
     }
 
     /// Copies the `missing` layers into containerd, which extracts each while the next is copied.
-    /// `id` names this attempt's work lease, and `layer_count` is the number of all layers of the
-    /// image.
+    /// `lease_id` names the work lease that is created for this attempt. `layer_count` counts all
+    /// layers of the image, including those that are not missing.
     async fn copy_and_extract(
         &self,
-        id: &str,
+        lease_id: &str,
         missing: &[UnpackStep<'_>],
         layer_count: usize,
         state: &watch::Sender<UnpackState>,
     ) -> Result<(), JobError> {
-        let leased_client = self.create_lease(id.to_owned(), JOB_TIMEOUT).await?;
+        let leased_client = self.create_lease(lease_id.to_owned(), JOB_TIMEOUT).await?;
         let copied_layers = Semaphore::new(0);
         let copy_all = async {
             for step in missing {
@@ -242,7 +247,7 @@ impl UnpackJob {
                     .await
                     .map_err(io::Error::other)?
                     .forget();
-                extract(&leased_client, &format!("{id}-{done}"), step).await?;
+                extract(&leased_client, &format!("{lease_id}-{done}"), step).await?;
             }
             Ok(())
         };
@@ -345,8 +350,9 @@ impl UnpackJob {
 }
 
 /// Extracts a layer into a new snapshot with the temporary name `key`, which must be unique.
-/// Commits the snapshot under the layer's chain ID if the extracted archive matches the layer's
-/// diff ID, and the archive's length is possible for a tar archive.
+/// Commits the snapshot under the layer's chain ID if the uncompressed layer matches its diff ID,
+/// and is either empty or at least as long as a tar header (see
+/// `UnpackStep::matches_extracted_archive` for why).
 async fn extract(
     leased_client: &RuntimeClient,
     key: &str,

@@ -10,11 +10,12 @@ use crate::forward::UpstreamResponse;
 use crate::outcome::Failure;
 
 /// Maximum number of redirects within the hub. A renamed repository needs one. A file needs one too
-/// if the hub serves its bytes itself, instead of redirecting to another server.
+/// if the hub serves its bytes at another of its own URLs, and not from another server.
 pub(super) const REDIRECTS_MAX: usize = 5;
 
-/// Follows the redirects of a GET for `resource` to a renamed repository's new name. `request` is
-/// updated to the last request that was sent.
+/// `upstream_response` is the hub's response to `request`, a GET for `resource`. If the repository
+/// was renamed, this follows the redirects to its new name. Returns the last response, and sets the
+/// URL of `request` to the last one that was requested.
 pub(super) async fn follow(
     hub: &Endpoint,
     services: &Services,

@@ -21,8 +21,8 @@ pub(super) enum NextPage {
     End,
     /// The next page has this query.
     Query(String),
-    /// There is a next page, but the agent must not save it. Its link has no query, or one with an
-    /// unknown parameter, which may be a credential.
+    /// There is a next page, but the agent must not save it. The link to it either has no query, or
+    /// has a query with an unknown parameter, which may be a credential.
     UnsafeToSave,
 }
 
@@ -79,8 +79,8 @@ pub(super) struct TreeSearch<'a> {
     entries: Vec<String>,
     /// The approximate size of `entries` and `folders`, which [`DOCUMENT_BYTES_MAX`] bounds.
     memory_bytes: usize,
-    /// The folders that matter to the search: `path` itself if it is one, its ancestors and its
-    /// children.
+    /// The folders that matter to the search: those above `path`, those directly below it, and
+    /// `path` itself if it is a folder.
     folders: BTreeMap<String, FolderEvidence>,
 }
 
@@ -93,7 +93,7 @@ struct FolderEvidence {
 
 impl<'a> TreeSearch<'a> {
     /// `path` begins with a slash, or is empty for the root. Returns `None` if a component of the
-    /// path is empty, `.` or `..`, which only the hub can interpret.
+    /// path is empty, `.` or `..`, because only the hub can interpret such a path.
     pub(super) fn new(path: &'a str, search_kind: SearchKind) -> Option<Self> {
         let path = match search_kind {
             SearchKind::File => path,
@@ -122,7 +122,8 @@ impl<'a> TreeSearch<'a> {
             if entry["type"] == "directory" {
                 self.update_folder(path, |folder| folder.has_own_entry = true);
             } else if self.search_kind == SearchKind::File && path == self.path {
-                // `oid` is an object ID: a SHA-256 for a file in Git LFS, and otherwise Git's own.
+                // `oid` is an object ID: the content's SHA-256 for a file in Git LFS, and otherwise
+                // the hash of the Git blob.
                 let sha256 = entry["lfs"]["oid"].as_str();
                 self.file = Some(ListedFile {
                     etag: sha256.or(entry["oid"].as_str())?.to_owned(),
@@ -159,7 +160,7 @@ impl<'a> TreeSearch<'a> {
                 return None;
             }
             // Another server with the hub's API may list only files, so the entries for folders are
-            // made up here.
+            // made up here, with zeros as their object ID.
             if self.search_kind == SearchKind::Children
                 && !folder.has_own_entry
                 && is_child(self.path, path)
@@ -189,6 +190,7 @@ impl<'a> TreeSearch<'a> {
     }
 }
 
+/// Returns whether `path` lies directly in `folder`.
 fn is_child(folder: &str, path: &str) -> bool {
     relative_to(folder, path).is_some_and(|rest| !rest.contains('/'))
 }

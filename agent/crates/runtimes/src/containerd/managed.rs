@@ -35,16 +35,16 @@ const SYSTEMS: [ManagedSystem; 2] = [
         name: "Bottlerocket",
         marker_path: "/var/lib/bottlerocket",
         config_file: super::settings::MAIN_CONFIG_FILE,
-        // Despite its name, containerd's `certs.d` is also the directory of the `hosts.toml` files.
+        // This is containerd's `certs.d`. Despite its name, it also has the `hosts.toml` files.
         hosts_dir: super::settings::CERTS_DIR,
         remedy: "add this to the node's user data:\n[[settings.container-registry.mirrors]]\n\
                registry = \"*\"\nendpoint = [\"URL\"]",
     },
 ];
 
-/// Returns a plan without files, if the node runs one of `SYSTEMS`. The plan has likely causes for
-/// a failure of the later test, which checks that the runtime pulls through the agent. They are
-/// shown only for a registry that fails that test.
+/// Returns a plan without files, if the node runs one of `SYSTEMS`. After planning, the command
+/// tests for each registry whether the runtime pulls through the agent. The plan lists likely
+/// causes, which are shown only for a registry that fails that test.
 pub(super) fn plan(setup: &RuntimeSetup<'_>) -> Option<RuntimePlan> {
     let root = &setup.root;
     let url = setup.agent_url();
@@ -81,7 +81,7 @@ fn add_bypass_causes(
     let config = root
         .read(Path::new(system.config_file))?
         .unwrap_or_default();
-    let mut is_agent_named = config.contains(&url);
+    let mut does_any_file_name_agent = config.contains(&url);
     for folder in root.entries(Path::new(system.hosts_dir))? {
         if !root.locate(&folder).is_dir() {
             continue;
@@ -91,7 +91,7 @@ fn add_bypass_causes(
         // `registry_of_folder` returns `None` for a folder that names no registry, such as
         // `_default`, which applies to all registries that have no folder of their own.
         if text.contains(&url) {
-            is_agent_named = true;
+            does_any_file_name_agent = true;
             if let Some(earlier_host) = upstream::host_before_agent(&text, &url) {
                 let registry = registry_of_folder(&folder);
                 plan.add_host_before_agent(registry.as_ref(), &file, &earlier_host);
@@ -114,7 +114,7 @@ fn add_bypass_causes(
             }
         }
     }
-    if !is_agent_named {
+    if !does_any_file_name_agent {
         let cause = format!("{name} generates containerd's files, and none names the agent");
         let problem = Problem::new(cause, remedy.to_owned());
         plan.likely_test_failure_causes

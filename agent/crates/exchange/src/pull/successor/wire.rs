@@ -2,8 +2,9 @@
 //! which may be of another release.
 //!
 //! A frame consists of one byte for its kind, a length of 32 bits and a body. A connection carries
-//! one request. The successor replies with the result of opening the read, then the blob's bytes,
-//! and then the result of reading them. The request and both results are JSON.
+//! one request. The successor first replies with a result, which says whether it could open the
+//! blob. If so, the blob's bytes follow, and then a second result, which says whether all of them
+//! could be read. The request and both results are JSON.
 
 use std::io;
 
@@ -23,21 +24,26 @@ use crate::pull::task_read::{Delivered, TaskRead};
 const JSON_FRAME: u8 = b'j';
 const BYTES_FRAME: u8 = b'b';
 
-/// A frame of bytes has one chunk of a read, and no chunk is longer than a piece.
+/// The limit on a frame's body. A `BYTES_FRAME` has one chunk of a blob, and no chunk is longer
+/// than a piece.
 const FRAME_BYTES_MAX: u32 = PieceSize::MAX_BYTES;
 
 #[derive(Serialize, Deserialize)]
 pub(super) enum Request {
     /// Asks for the bytes of a read that have not been delivered to the client.
     Read(TaskRead, Delivered),
-    /// Has the successor call `wrong_bytes::notify` with a task, the number of other members to
-    /// tell, and a notice about the task's wrong bytes. The protocol has no boolean reply, so
-    /// [`PullError::UnsafeResume`] stands for `true`: some member has recorded that the bytes were
-    /// wrong, refuses to let a client resume its download, or has discarded its copy of the blob.
+    /// Asks the successor to deliver a notice about a task's wrong bytes, because the retired agent
+    /// has no connections to the members. The `usize` is the number of other members to tell.
+    ///
+    /// The reply is the boolean result of `wrong_bytes::notify`. The protocol has no booleans, so
+    /// the error [`PullError::UnsafeResume`] stands for `true`, and success without bytes for
+    /// `false`. The meaning of `true` depends on the kind of notice: some member has recorded that
+    /// the bytes were wrong, refuses to let a client resume its download, or has discarded its copy
+    /// of the blob.
     Notify(TaskId, usize, DamageNotice),
 }
 
-/// Sends a request, and returns the bytes of the reply. A broken connection is
+/// Sends a request, and returns the bytes of the reply. If the connection breaks, the error is
 /// [`PullError::Stopping`].
 pub(super) async fn request(
     mut connection: UnixStream,
@@ -46,7 +52,7 @@ pub(super) async fn request(
     send_json(&mut connection, request)
         .await
         .or(Err(PullError::Stopping))?;
-    // The first frame is the result of opening the read.
+    // The first frame has no bytes. It says whether the successor could open the blob.
     next_chunk(&mut connection).await?;
     let chunks = stream::try_unfold(connection, |mut connection| async move {
         Ok(next_chunk(&mut connection)
@@ -56,8 +62,8 @@ pub(super) async fn request(
     Ok(chunks.boxed())
 }
 
-/// Reads the next frame. Returns its bytes, or `None` if it has a successful result, or the error
-/// if it has a failed one.
+/// Reads the next frame. For a `BYTES_FRAME`, returns its bytes. Any other frame has a result:
+/// success is returned as `None`, and a failure as its error.
 async fn next_chunk(connection: &mut UnixStream) -> Result<Option<Bytes>, PullError> {
     match receive(connection).await.or(Err(PullError::Stopping))? {
         (BYTES_FRAME, bytes) => Ok(Some(bytes)),
@@ -131,6 +137,8 @@ mod tests {
     use super::*;
     use crate::pull::request::BlobRequest;
 
+    /// The successor may be of another release, so the names in the JSON must not change, even
+    /// where the Rust names differ from them.
     #[test]
     fn messages_keep_the_names_of_release_0_4() {
         let task = TaskId::file([1; 32]);

@@ -65,7 +65,7 @@ pub struct BlobStats {
     pub access_checks: u64,
     /// The body bytes sent.
     pub body_bytes: u64,
-    /// The first 65,536 GETs, in the order in which their responses began.
+    /// The first 65,536 GETs (`LISTED_GETS_MAX`), in the order in which their responses began.
     pub served: Vec<ServedGet>,
 }
 
@@ -210,7 +210,8 @@ impl LiveBlobCounters {
 mod tests {
     use super::*;
 
-    /// Each GET has requested the bytes up to offset 1000, but has got only its range in `sent`.
+    /// Returns the counters after one GET for each range in `sent`. Each GET has requested the
+    /// bytes from the start of its range up to offset 1000, but has received only that range.
     fn stats_after_sending(sent: &[Range<u64>]) -> BlobStats {
         let served = sent.iter().map(|sent| ServedGet {
             range: sent.start..1000,
@@ -223,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn repeats_are_what_was_sent_twice() {
+    fn each_repetition_of_a_byte_is_counted() {
         assert_eq!(stats_after_sending(&[]).repeated_bytes(), 0);
         assert_eq!(stats_after_sending(&[0..10, 10..20]).repeated_bytes(), 0);
         assert_eq!(
