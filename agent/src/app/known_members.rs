@@ -1,7 +1,10 @@
 //! Saves the last known members in the cache directory. A restarted agent contacts them in addition
 //! to its bootstrap addresses, so it rejoins at once even if discovery is down or lists only this
-//! node. The node's current epoch is saved as well. That number tells the starts of a node apart,
-//! and also rises while the agent runs, if other members know a higher epoch for this node.
+//! node.
+//!
+//! The node's epoch is saved as well, because the next start must choose a higher one. The epoch
+//! can change while the agent runs: the agent raises it if other members know a higher epoch for
+//! this node.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -33,7 +36,7 @@ const SAVE_INTERVAL_MIN: Duration = Duration::from_secs(2);
 /// Loads the members that an earlier agent has saved, as one more source of addresses at which to
 /// join the cluster.
 pub(super) fn load(dir: &Path) -> Option<SeedSource> {
-    let addresses: Vec<SeedAddress> = MEMBERS_FILE.read(dir, |_, body| {
+    let addresses: Vec<SeedAddress> = MEMBERS_FILE.read(dir, |_version, body| {
         let lines = str::from_utf8(body).ok()?.lines().take(SAVED_MEMBERS_MAX);
         let parse = |line: &str| line.parse().ok().map(SeedAddress::Literal);
         lines.map(parse).collect()
@@ -69,7 +72,8 @@ pub(super) async fn save_on_change(dir: PathBuf, mut roster: watch::Receiver<Arc
                 saved_epoch = Some(epoch);
             }
         }
-        // Keep the old list while alone, because those members may be back at the next start.
+        // While this node knows no other member, the saved list stays, because its members may be
+        // back at the next start.
         if !members.is_empty() && members != saved_members {
             let dir = dir.clone();
             let addresses = members.clone();
@@ -149,9 +153,9 @@ mod tests {
 
     #[tokio::test]
     async fn the_epoch_known_to_the_cluster_is_saved() {
-        // The epoch that the other members know for this node, far above any that would be derived
-        // from the clock.
-        const BELIEVED: u64 = 9_000_000_000_000_000_000;
+        // An agent's epoch is normally the clock's time at its start. This one is far higher, so
+        // the next start can only have got it from the file.
+        const EPOCH_KNOWN_TO_CLUSTER: u64 = 9_000_000_000_000_000_000;
         let dir = tempfile::tempdir().unwrap();
         let address: SocketAddr = "10.0.0.1:8002".parse().unwrap();
         let mut me = Member {
@@ -170,11 +174,11 @@ mod tests {
         };
         let (sender, receiver) = watch::channel(roster(me));
         let saving = tokio::spawn(save_on_change(dir.path().to_owned(), receiver));
-        me.epoch = BELIEVED;
+        me.epoch = EPOCH_KNOWN_TO_CLUSTER;
         sender.send_replace(roster(me));
         let is_epoch_saved = || {
             fs::read_to_string(dir.path().join("epoch"))
-                .is_ok_and(|text| text.starts_with(&format!("{BELIEVED}\n")))
+                .is_ok_and(|text| text.starts_with(&format!("{EPOCH_KNOWN_TO_CLUSTER}\n")))
         };
         let waited = tokio::time::timeout(Duration::from_secs(30), async {
             while !is_epoch_saved() {
@@ -182,7 +186,10 @@ mod tests {
             }
         });
         waited.await.unwrap();
-        assert_eq!(epoch::advance_and_save(dir.path()), BELIEVED + 1);
+        assert_eq!(
+            epoch::advance_and_save(dir.path()),
+            EPOCH_KNOWN_TO_CLUSTER + 1
+        );
         drop(sender);
         saving.await.unwrap();
     }

@@ -43,8 +43,8 @@ impl ServiceState {
 
 /// Sends keep-alive messages for ever, if the service may have a watchdog. systemd sets
 /// `WATCHDOG_USEC` only for the process of `ExecStart=`. A successor that `ExecReload=` has started
-/// lacks that variable, so it sends the messages whenever it has `MAINPID`, which systemd sets for
-/// that command.
+/// lacks that variable, and cannot tell whether there is a watchdog. So such a successor always
+/// sends the messages. It is recognised by `MAINPID`, which systemd sets for `ExecReload=`.
 pub(super) async fn feed_watchdog() {
     if ["WATCHDOG_USEC", "MAINPID"]
         .iter()

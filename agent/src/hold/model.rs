@@ -1,8 +1,8 @@
 //! Fetches the model of one *entry* of the configuration's section `hold`, which lists what this
 //! node must always have. It fetches the files of the current *revision*, which is one commit of
 //! the model, and the hub's *documents*. Documents are the hub's small responses that the cluster
-//! saves, because clients need them to load the model in an outage: the revision's listing and
-//! descriptions, and the files that are too short for the swarm.
+//! saves, because clients need them to load the model in an outage: the API responses that describe
+//! the revision and list its files, and the files that are too short for the swarm.
 
 use darter_tools::revision::{Revision, RevisionFile};
 
@@ -46,7 +46,8 @@ impl ModelFetch<'_> {
         // This lets the download compute the task of each file that is too short for the swarm. The
         // cluster saves such files as documents.
         download.document_tasks = self.model.document_tasks();
-        // The previous revision only counts if it is of the same model.
+        // The download compares its files with those of the previous revision, unless the entry has
+        // been changed to another model since.
         download.set_previous_if_same_source(previous, record);
         record.files = folder::fetch(&download, revision, &resumption).await?;
         record.documents =
@@ -100,7 +101,7 @@ impl ModelFetch<'_> {
 
 impl Destination for ModelFetch<'_> {
     /// Returns whether `file`, which an earlier attempt or revision has completed, is still in the
-    /// cache. A file that was stored for a held folder is not.
+    /// cache. A file that was stored for a held folder lies outside the cache.
     async fn reuse(&self, file: &HeldFile) -> Result<bool, HoldError> {
         let pulls = &self.context.preheats.pulls;
         let is_cached = |task| pulls.tasks_if_fully_cached(task, file.length).is_some();

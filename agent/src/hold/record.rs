@@ -3,7 +3,7 @@
 //!
 //! An *entry* is an image, a model or a file that the node must always have, and a *revision* is
 //! one version of its content. An entry is stored either in the cache or as a *held folder* of
-//! plain files. The files of all held folders are stored once, in the directory `.darter/files`
+//! plain files. The directory `.darter/files` stores the files of all held folders, each only once
 //! (see `disk`). A *refresh* checks an entry's upstream for a new revision.
 
 use darter_store::SavedFile;
@@ -31,16 +31,17 @@ pub(super) struct HoldRecord {
     /// revision; see `status::content_id`.
     #[serde(rename = "subject")]
     pub(super) content_id: [u8; 32],
-    /// A model's commit, or the hexadecimal part of an image's digest. It is `None` for a single
-    /// file, and if the upstream reports neither.
+    /// A model's commit, or the hexadecimal part of an image's digest. It is `None` for an entry
+    /// that is a single file, and if the upstream reports no commit or digest.
     pub(super) commit: Option<String>,
     /// The tasks that the entry pins in the cache, with their lengths in bytes.
     #[serde(rename = "cached")]
     pub(super) pinned_tasks: Vec<(TaskId, u64)>,
     /// The files of the entry's held folder, or those of a model that stays in the cache.
     pub(super) files: Vec<HeldFile>,
-    /// For a held folder, the responses of the model hub's API that list and describe its commit.
-    /// Clients need them in an outage. Their `path` is empty, because pods do not see them.
+    /// For a held folder, the responses of the model hub's API that describe the commit and list
+    /// its files. Clients need these *documents* in an outage. A document's `path` is empty,
+    /// because pods do not see it.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(super) documents: Vec<HeldFile>,
 }

@@ -1,9 +1,11 @@
 //! The sending side of a node: its peers' turns and the pieces sent on them.
 //!
-//! When this node *offers* a turn, it lets a peer download one batch of pieces now. A *ticket*
-//! identifies a turn, from the peer's request for it onwards. A *slot* is a place among the
-//! concurrent uploads. A peer's *packet count* is the number of packets received from it. A
-//! `PeerRefusal` of `None` tells the peer that this node is not to blame for the refusal.
+//! - An *offer* in this module is that of a turn, and not the announcement of a piece. It lets a
+//!   peer download one batch of pieces now.
+//! - A *ticket* identifies a turn, from the peer's request for it onwards.
+//! - A *slot* is a place among the concurrent uploads.
+//! - A peer's *packet count* is the number of packets received from it.
+//! - A `PeerRefusal` of `None` tells the peer that this node is not to blame for the refusal.
 
 use std::time::{Duration, Instant};
 
@@ -37,7 +39,8 @@ pub(super) struct UploadTurn {
     /// The pieces that the peer has chosen.
     pub(super) chosen_pieces: Option<PieceRange>,
     phase: TurnPhase,
-    /// The time of the offer, and later the time of the peer's choice.
+    /// When this node offered the turn. Once the peer has chosen its pieces, it is the time of that
+    /// choice.
     since: Instant,
     /// The peer's packet count at the last check for silence.
     packet_count: u64,
@@ -220,11 +223,13 @@ impl Node {
             let length = batch::length_in_bytes(&turn.geometry, pieces);
             self.uploads
                 .record_upload(length, duration, self.download_slots.bytes_per_second(now));
-            // Most members both send and receive, so the time that peers take to respond to this
-            // node's turns also sets the number of its concurrent downloads, the *download slots*.
+            // The time that peers take to respond to this node's turns measures the latency to
+            // them. A higher latency needs more concurrent downloads, the *download slots*. Most
+            // members both send and receive, so this measurement from uploads serves downloads too.
             self.download_slots
                 .adapt_to_latency(self.uploads.turn_response_time(), now);
-            // If that has added download slots, waiting pulls may take them.
+            // No pull has changed, but this call also hands any new download slots to the pulls
+            // that wait for one.
             let changed_pulls = [];
             self.execute_pull_actions(changed_pulls, now);
             self.with_downloader(&turn.task, now, |downloader| {

@@ -83,8 +83,8 @@ pub use types::{
 
 use check::{ListenAddresses, Protocol};
 
-/// The minimum `drain`, which is the time that a stopping agent gives its clients' transfers. This
-/// much at the end of a drain is reserved for leaving the cluster.
+/// The minimum of the key `drain`, which is the time that a stopping agent gives its clients'
+/// transfers. The agent leaves the cluster during the last `DRAIN_MIN` of that time.
 pub const DRAIN_MIN: Duration = Duration::from_secs(4);
 
 /// The size limit for the configuration file, a hundred times what a long list of registries needs.
@@ -146,7 +146,8 @@ pub struct Config {
     pub credentials_ttl: Option<Duration>,
     /// How long a registry's response for a tag may be reused. Zero disables reuse.
     pub tag_ttl: Duration,
-    /// How long other nodes may reuse a registry's grant for a manifest. Zero disables reuse.
+    /// How long a registry's grant for a manifest counts on all nodes, for clients with the same
+    /// credentials. With zero, each node asks the registry itself.
     pub manifest_ttl: Duration,
     /// The rule for piece sizes.
     pub piece_size: PieceSizeRule,
@@ -217,8 +218,8 @@ impl Config {
         self
     }
 
-    /// Like `load`, for a text that is named `file` in messages. It imports no CAs, and does not
-    /// check whether certificates expire.
+    /// Like `load`, but takes the configuration as `text`. `file` is only the name that messages
+    /// show. This imports no CAs, and does not check whether certificates expire.
     ///
     /// # Errors
     /// As [`Self::load`].
@@ -228,7 +229,7 @@ impl Config {
         env: impl Iterator<Item = (String, String)>,
     ) -> Result<Self, Problems> {
         let is_offline = false;
-        read(file, text, env, is_offline).map(|(config, _)| config)
+        read(file, text, env, is_offline).map(|(config, _unchecked)| config)
     }
 
     /// Returns the same settings, after reading the files that they refer to again. The
@@ -389,13 +390,14 @@ impl Config {
         }
     }
 
-    /// Returns the entries of `hijack.hosts` that the CA may sign for, followed by each entry of
-    /// `registries` that one of those patterns matches, unless a pattern already names its exact
-    /// host and port.
+    /// Returns the hosts whose TLS the agent intercepts. First come the patterns of `hijack.hosts`
+    /// that the CA may sign for. Each entry of `registries` that one of those patterns matches
+    /// follows, unless the list already has its exact host and port.
     ///
-    /// A pattern without a port matches every port, but intercepts only 443. A registry on another
-    /// port is thus intercepted only if the configuration names that port. `darter node configure`
-    /// needs the port, because runtimes trust a CA for each port separately.
+    /// A pattern without a port matches every port, but by itself intercepts only 443, because
+    /// runtimes trust a CA for each port separately. With the pattern `r.example`, for example,
+    /// `r.example:5000` is intercepted only if `registries` lists it. `darter node configure` then
+    /// knows that port, and can make the runtime trust the CA for it.
     #[must_use]
     pub fn intercepted_hosts(&self) -> Vec<HostPattern> {
         let signable_hosts = self.hijack.signable_hosts();

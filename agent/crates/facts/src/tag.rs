@@ -14,7 +14,7 @@ use crate::fact::Fact;
 
 /// Returns the manifest that a tag last resolved to, and when the registry last confirmed that.
 /// `accepts_index_for` says whether the client accepts the type of index that lists manifests of a
-/// given type.
+/// given type. For a Docker image, for example, that type of index is the manifest list.
 ///
 /// # Errors
 /// If the newer fact has no manifest, or if its manifest may be one that the registry has chosen
@@ -34,15 +34,16 @@ pub fn resolve_tag(
         return Err(NotServed::for_fact_without_value(newer_fact));
     };
     // For a client that accepts no index, CNCF Distribution replaces a Docker manifest list with
-    // the image of one platform. A client that accepts the list may run on another platform.
+    // the image of one platform. A client that accepts the list must not get that image, because
+    // this client may run on another platform.
     // <https://github.com/distribution/distribution/blob/00f0ef83/registry/handlers/manifests.go>
-    let may_replace_index = match index_fact.manifest() {
+    let may_be_chosen_from_index = match index_fact.manifest() {
         Some(for_index_clients) => for_index_clients.media_type.is_index(),
         // No fact says whether the tag has a list, so any Docker image may be the registry's
         // replacement for a list.
         None => manifest.media_type == ManifestType::DockerImage,
     };
-    if is_no_index_newer && may_replace_index && accepts_index_for(manifest.media_type) {
+    if is_no_index_newer && may_be_chosen_from_index && accepts_index_for(manifest.media_type) {
         return Err(NotServed::Unconfirmed);
     }
     Ok((manifest, newer_fact.confirmed_at))

@@ -3,6 +3,10 @@
 //!
 //! The inventory stores only the images' names and digests. Each lookup checks that the blobs are
 //! still present.
+//!
+//! The *latest* image is the one with the latest `named_at`: the time at which containerd assigned
+//! its name, or at which the registry last confirmed that name. An image's *root* is the manifest
+//! or index that its name points to.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -116,7 +120,7 @@ impl Inventory {
     /// Returns the digests of the cache's content, and of all manifests and blobs of this node's
     /// images.
     pub(crate) async fn digests(&self) -> BTreeSet<darter_tracker::Digest> {
-        let images = self.images(|_| true, |_| true).await;
+        let images = self.all_images().await;
         let mut digests = self.content.digests();
         digests.extend(
             images
@@ -195,7 +199,7 @@ impl Inventory {
     /// Returns the images that `darter images` shows. They include those of the init container's
     /// list (see `listed`), which are not served to clients until a registry has confirmed them.
     pub(crate) async fn shown_images(&self) -> Vec<Image> {
-        let mut images = self.images(|_| true, |_| true).await;
+        let mut images = self.all_images().await;
         images.extend(
             self.complete_images(self.listed_by_init_container.clone())
                 .await,
@@ -210,7 +214,7 @@ impl Inventory {
         &self,
         is_repository_wanted: impl Fn(&str) -> bool,
     ) -> Vec<Image> {
-        distinct(self.images(is_repository_wanted, |_| true).await)
+        distinct(self.images(is_repository_wanted, |_name| true).await)
     }
 
     /// Returns containerd's images whose names pass `is_wanted`, latest first.
@@ -233,9 +237,10 @@ impl Inventory {
     async fn complete_images(&self, records: Vec<ImageRecord>) -> Vec<Image> {
         let mut images = Vec::new();
         for record in records {
+            let is_in_repository = |_: ImageContent| true;
             let contents = self
                 .content
-                .contents_of_complete_platforms(record.root, |_| true)
+                .contents_of_complete_platforms(record.root, is_in_repository)
                 .await;
             images.extend(contents.map(|contents| Image {
                 name: record.name,
@@ -244,6 +249,10 @@ impl Inventory {
             }));
         }
         images
+    }
+
+    async fn all_images(&self) -> Vec<Image> {
+        self.images(|_repository| true, |_name| true).await
     }
 
     /// Returns the images that pass both filters and are complete on this node, latest first. A
@@ -284,15 +293,14 @@ impl Inventory {
                 Some(named_by_runtime_at) if !is_from_runtime => named_by_runtime_at,
                 _ => named_at,
             };
-            // `is_served` judges the entries of a manifest for which the registry may not have
-            // checked, on push, that the repository has them: the manifests of an index, and the
-            // blobs of an OCI artifact. It accepts all entries of containerd's own images. In any
-            // other image, it accepts an entry only if the registry has served it, and for a
-            // manifest only if the registry has served it with the entry's media type. The type
-            // matters because a registry checks that layers are in the repository only if it treats
-            // their manifest as an image. Any other manifest could list another repository's
-            // private blob.
-            let is_served = |item: ImageContent| match served_manifests
+            // Whoever pushes an index or an OCI artifact can list any digest in it, even that of
+            // another repository's private blob. So such an entry counts only if the registry has
+            // served it from this repository, or if the image is one of containerd's.
+            //
+            // A listed manifest must also have been served with the media type that its entry
+            // claims. A registry checks that a manifest's layers are in the repository only if it
+            // treats that manifest as an image.
+            let is_in_repository = |item: ImageContent| match served_manifests
                 .get(&name.with_digest(item.digest))
             {
                 _ if is_from_runtime => true,
@@ -304,7 +312,7 @@ impl Inventory {
             };
             if let Some(contents) = self
                 .content
-                .contents_of_complete_platforms(root, is_served)
+                .contents_of_complete_platforms(root, is_in_repository)
                 .await
             {
                 images.push(Image {
@@ -344,6 +352,7 @@ impl Inventory {
             return Vec::new();
         };
         let listing = &mut *self.runtime_listing.lock().await;
+        // An earlier call may have left its query running.
         self.apply_query_result(listing, socket).await;
         if !listing.is_closed && listing.query.is_none() && Instant::now() >= listing.next_query_at
         {
@@ -410,6 +419,8 @@ impl Inventory {
 /// Removes all but the first image of each name. Also removes an image that is named by a digest if
 /// its manifest belongs to another image of the repository.
 fn distinct(mut images: Vec<Image>) -> Vec<Image> {
+    // The name `repository@digest` of each manifest of an image counts as taken from the start,
+    // unless it is that image's own name.
     let mut taken_names = BTreeSet::new();
     for image in &images {
         let manifests = image
@@ -428,7 +439,7 @@ fn distinct(mut images: Vec<Image>) -> Vec<Image> {
 
 #[cfg(test)]
 mod tests {
-    use darter_swarm::tags::ManifestType::{OciImage, OciIndex};
+    use darter_swarm::tags::ManifestType::{self, OciImage, OciIndex};
     use serde_json::json;
 
     use super::*;
@@ -437,8 +448,11 @@ mod tests {
         store as store_in_runtime,
     };
 
+    /// The manifest type of a blob.
+    const NOT_A_MANIFEST: Option<ManifestType> = None;
+
     #[tokio::test(start_paused = true)]
-    async fn a_silent_containerd_hides_no_other_image() {
+    async fn images_from_facts_are_found_while_containerd_does_not_respond() {
         let folder = tempfile::tempdir().unwrap();
         let folder = folder.path();
         let began = Instant::now();
@@ -447,7 +461,8 @@ mod tests {
         let facts = Arc::new(FactStore::without_peers_or_disk());
         let inventory = Inventory::new(content_store(folder), facts.clone(), Some(socket), folder);
         let name: ImageName = "registry.example/team/app:1".parse().unwrap();
-        let manifest = manifest_with_layer(store_in_runtime(folder, &json!("layer"), None));
+        let manifest =
+            manifest_with_layer(store_in_runtime(folder, &json!("layer"), NOT_A_MANIFEST));
         recorded::record_shared_image(
             &facts,
             &Image {
@@ -456,6 +471,7 @@ mod tests {
                 contents: vec![store_in_runtime(folder, &manifest, Some(OciImage))],
             },
         );
+        // Only the first lookup waits for containerd.
         for _ in 0..2 {
             assert!(inventory.find_by_exact_name(&name).await.is_some());
         }
@@ -468,8 +484,9 @@ mod tests {
             let folder = tempfile::tempdir().unwrap();
             let folder = folder.path();
             let facts = Arc::new(FactStore::without_peers_or_disk());
-            let inventory = Inventory::new(content_store(folder), facts.clone(), None, folder);
-            let layer = store_in_runtime(folder, &json!("private"), None);
+            let no_socket = None;
+            let inventory = Inventory::new(content_store(folder), facts.clone(), no_socket, folder);
+            let layer = store_in_runtime(folder, &json!("private"), NOT_A_MANIFEST);
             let child = store_in_runtime(folder, &manifest_with_layer(layer), Some(served_as));
             // The index's entry always gives the child the media type of an image manifest.
             let index = store_in_runtime(

@@ -42,8 +42,8 @@ use crate::respond::{self, DownloadMetrics};
 use crate::settings::{ProxyError, ProxySettings};
 use crate::{browsers, cookies, runtime_requests};
 
-/// The host that `darter status` shows for a request that names no registry.
-const UNNAMED_HOST: &str = "a registry without a name";
+/// What `darter status` shows as the host of an unidentified request whose URL is only a path.
+const UNKNOWN_HOST: &str = "a registry without a name";
 
 /// The state that all requests share.
 pub(crate) struct Pipeline {
@@ -163,8 +163,8 @@ impl Pipeline {
         let is_from_agent = inbound.is_preheat || inbound.is_image_confirmation;
         // This is `None` unless the request may have come from this host's own container runtime.
         let runtime = runtime_requests::sender_if_host_runtime(&head, inbound);
-        // The credentials that CRI-O sends to a mirror are the node's, and let every pod pull
-        // private images. So a health check warns of them.
+        // CRI-O sends no pod's pull secret to a mirror, so any credentials that it sends are the
+        // node's. They let every pod pull private images, so a health check warns of them.
         if runtime == Some(Runtime::Crio) {
             runtime_requests::record_crio_mirror_sign_in(&head, inbound, metrics);
         }
@@ -200,17 +200,19 @@ impl Pipeline {
         // Two outcomes are not recorded for `darter status`. One is that of a *confirmation*, the
         // agent's own request for an image that containerd already has (see `crate::confirm`). The
         // other is a challenge that a preheat gets, because the preheat then repeats its request
-        // with a token.
+        // with `agent_signs_in` set.
         let will_be_repeated = inbound.is_preheat
             && !inbound.agent_signs_in
             && outcome.as_ref().is_err_and(Failure::asks_for_token);
         if inbound.is_image_confirmation || will_be_repeated {
             return Ok((client_request, outcome));
         }
-        let requested = client_request.requested_item(self.services().blobs.names());
+        let image_names = self.services().blobs.names();
+        let requested = client_request.requested_item(image_names);
         outcome = respond::record_outcome(&client_request, &requested, outcome, metrics);
-        // If the cluster has the content but this client was not allowed a stale response, `darter
-        // status` tells whether the upstream is down for other members too.
+        // The request may have failed although the cluster has the content, because this client was
+        // not allowed a stale response. The monitor then asks in the background whether the
+        // upstream is down for other members too, so that `darter status` can show that.
         if matches!(outcome, Err(Failure::NoUsableResponse(_)))
             && client_request.notes.why_stale_was_denied.get().is_some()
             && let Some(route) = self
@@ -228,8 +230,9 @@ impl Pipeline {
         Ok((client_request, outcome))
     }
 
-    /// For a request to a repository of the model hub, returns a value that names the tasks of that
-    /// repository's *documents*: its saved API responses and small files.
+    /// For a request to a repository of the model hub, returns a value that computes the task ID of
+    /// each *document* of that repository. Documents are the API responses and small files that the
+    /// cluster saves.
     pub(crate) fn hub_document_names(
         &self,
         head: Parts,
@@ -287,11 +290,11 @@ pub(crate) fn unidentified_item(head: &Parts) -> RequestedItem {
         .authority()
         .and_then(|authority| authority.as_str().rsplit('@').next());
     RequestedItem {
-        host: host.unwrap_or(UNNAMED_HOST).to_owned(),
+        host: host.unwrap_or(UNKNOWN_HOST).to_owned(),
         name: String::new(),
         is_registry_request: RegistryPath::parse(head.uri.path()).is_some(),
-        // The host has not been looked up in the configuration, so it is not known to be missing
-        // there.
+        // `true` would mean that the host was looked up in the configuration and not found. No such
+        // lookup has happened yet.
         is_unconfigured_host: false,
     }
 }

@@ -16,6 +16,10 @@
 //! leaves a *note* with the description at the object's home, so that the other nodes need no such
 //! response.
 //!
+//! Some stores check `If-None-Match` before permissions, and so send a 304 even to a client without
+//! access. A 304 therefore counts as a grant only if the store has recently described the object to
+//! this signer on this node, or if the bucket is *strict*: it checks permissions first.
+//!
 //! `object` has the descriptions, `signature` parses a request's signature, and `queue` limits the
 //! signed ranges that are pulled at a time for one signer.
 
@@ -76,8 +80,9 @@ const OPEN_RANGE_BYTES_MAX: u64 = 16 << 20;
 /// in s3transfer 0.19.5: <https://github.com/boto/s3transfer/blob/develop/s3transfer/download.py>
 const SINGLE_REQUEST_BYTES_MAX: u64 = 8 << 20;
 
-/// The limit on the signed ranges that the swarm serves at a time. Each is a pull, and this leaves
-/// half of a node's limit on concurrent pulls for images. The store serves the ranges beyond it.
+/// The limit on the signed ranges that the swarm serves at a time. The store serves any further
+/// ones. Each range is a pull, and this is half of a node's limit on concurrent pulls, so that the
+/// other half remains for images.
 const CONCURRENT_RANGES_MAX: usize = 256;
 
 /// How long a signed range waits for the swarm's first bytes, before the store serves it. Most
@@ -108,9 +113,9 @@ pub(crate) struct S3State {
     queues: RangeQueues,
     /// The notes that are being sent to their homes.
     pending_notes: BackgroundTasks,
-    /// Whether each bucket is *strict*: it checks permissions before conditions such as
-    /// `If-None-Match`, so its 304 proves access. A public bucket refuses nobody, and so never
-    /// counts as strict. The result is cached for as long as the description of an object.
+    /// Whether each bucket is strict, by `bucket_hash`. The test is whether the bucket refuses an
+    /// unsigned request, so a public bucket never counts as strict. The result is cached for as
+    /// long as the description of an object.
     is_strict_by_bucket: Expiring<blake3::Hash, Arc<OnceCell<bool>>>,
 }
 
@@ -244,8 +249,8 @@ impl S3Request<'_> {
         let mut known_object = self.state.objects.get(upstream_request, signer);
         // A short range is cheap to fetch from the store, so no note is read for it first.
         let is_long = !RangeRequest::One(spec).is_short();
-        let is_described_by_note = is_long && known_object.is_none();
-        if is_described_by_note {
+        let relies_on_note = is_long && known_object.is_none();
+        if relies_on_note {
             known_object = self.read_note(signer).await;
         }
         // The description is used only for a range whose length is worth sharing. Stores differ in
@@ -266,7 +271,7 @@ impl S3Request<'_> {
             if let Some(object) =
                 known_object.and_then(|object| object.revalidate(response.headers()))
                 && let Some(range) = spec.within(object.length)
-                && (!is_described_by_note || self.is_bucket_strict(&object).await)
+                && (!relies_on_note || self.is_bucket_strict(&object).await)
             {
                 self.check_resumption(signer, &object, &range).await?;
                 return self.open_range(signer, object, range).await;
@@ -287,14 +292,15 @@ impl S3Request<'_> {
         }
         self.check_resumption(signer, &object, &range).await?;
         if length_of(&range) <= FORWARDED_BYTES_MAX {
-            // A range with a checksum header is not cached, because only this client would notice
-            // if the bytes did not match the checksum.
+            // A range with a checksum header is not cached. The agent does not compare this copy
+            // with the checksum, and later clients would get the copy without the header, so they
+            // could not notice wrong bytes.
             let has_checksum = response.headers().keys().any(object::is_checksum);
             if is_long && length_of(&range) >= SWARM_FILE_BYTES_MIN && !has_checksum {
                 let task = object.task(self.client_request.url(), Some(&range));
                 let blobs = self.services.blobs.clone();
-                let cache_copy = move |bytes, is_whole| {
-                    if is_whole {
+                let cache_copy = move |bytes, is_whole_body| {
+                    if is_whole_body {
                         blobs.store_in_background(task, bytes);
                     }
                 };
@@ -361,8 +367,8 @@ impl S3Request<'_> {
         self.state.pending_notes.spawn(send.map(drop));
     }
 
-    /// Refuses a range with which the client would resume a response that the agent has aborted,
-    /// because the client would then join bytes of two versions.
+    /// Refuses a range with which the client would resume a response that the agent has aborted
+    /// because the object was replaced. The client would otherwise join bytes of two versions.
     async fn check_resumption(
         &self,
         signer: &str,
@@ -370,7 +376,7 @@ impl S3Request<'_> {
         range: &Range<u64>,
     ) -> Result<(), Refusal> {
         let client_request = self.client_request;
-        if !may_resume(client_request) {
+        if !might_resume_any_version(client_request) {
             return Ok(());
         }
         let name = versionless_id(&client_request.upstream_request, signer);
@@ -526,7 +532,8 @@ impl S3Request<'_> {
         takeover_deadline: Option<Instant>,
     ) -> Outcome {
         let client_request = self.client_request;
-        let task = object.task(client_request.url(), None);
+        let whole_object = None;
+        let task = object.task(client_request.url(), whole_object);
         let length = object.length;
         let mut upstream_request = client_request.upstream_request.clone();
         upstream_request.version = Some(FileVersion::ETag(object.etag));
@@ -550,7 +557,7 @@ impl S3Request<'_> {
             }),
             // If the response is aborted because the object has been replaced, the guard refuses a
             // request that would resume it.
-            version_guard: may_resume(client_request).then(|| VersionGuard {
+            version_guard: might_resume_any_version(client_request).then(|| VersionGuard {
                 any_version_name: versionless_id(&upstream_request, signer),
                 risks_version_change: |error| matches!(error, PullError::ContentReplaced { .. }),
             }),
@@ -574,10 +581,13 @@ impl S3Request<'_> {
     }
 }
 
-/// Returns whether the client may resume an aborted download without checking the object's version.
-/// The known S3 clients (`Quirk::SpeaksS3`), such as AWS's own, count as never doing so, although
-/// the request for their last range looks like a resumption.
-fn may_resume(client_request: &ClientRequest) -> bool {
+/// Returns whether the client might resume an aborted download without `If-Match`, and so without
+/// noticing that the object has been replaced.
+///
+/// The known S3 clients (`Quirk::SpeaksS3`), such as AWS's own, are assumed never to do that. They
+/// download an object range by range, and the request for the last range only looks like a
+/// resumption.
+fn might_resume_any_version(client_request: &ClientRequest) -> bool {
     !client_request.has_any_header(&[IF_MATCH]) && !client_request.quirks.has(Quirk::SpeaksS3)
 }
 

@@ -20,9 +20,15 @@ pub(crate) struct Layout {
     /// The command that restarts containerd.
     pub(super) restart_command: &'static str,
     /// k3s and RKE2 have one systemd service for server nodes and another for worker nodes, which
-    /// they call agents. `restart_command` suits one of these roles. This field has a path that
-    /// exists only in the other role, and that role's restart command.
-    other_role: Option<(&'static str, &'static str)>,
+    /// they call agents. `restart_command` suits one of these roles, and this is the other.
+    other_role: Option<NodeRole>,
+}
+
+/// A role of a k3s or RKE2 node: server or worker.
+struct NodeRole {
+    /// A path that exists only on the nodes with this role.
+    marker: &'static str,
+    restart_command: &'static str,
 }
 
 impl ContainerdFlavour {
@@ -41,20 +47,20 @@ impl ContainerdFlavour {
                 data_dir: "/var/lib/rancher/k3s/agent/containerd",
                 socket: "/run/k3s/containerd/containerd.sock",
                 restart_command: "systemctl restart k3s",
-                other_role: Some((
-                    "/etc/systemd/system/k3s-agent.service",
-                    "systemctl restart k3s-agent",
-                )),
+                other_role: Some(NodeRole {
+                    marker: "/etc/systemd/system/k3s-agent.service",
+                    restart_command: "systemctl restart k3s-agent",
+                }),
             },
             Self::Rke2 => Layout {
                 markers: &["/etc/rancher/rke2", "/var/lib/rancher/rke2/agent"],
                 data_dir: "/var/lib/rancher/rke2/agent/containerd",
                 socket: "/run/k3s/containerd/containerd.sock",
                 restart_command: "systemctl restart rke2-agent",
-                other_role: Some((
-                    "/var/lib/rancher/rke2/server",
-                    "systemctl restart rke2-server",
-                )),
+                other_role: Some(NodeRole {
+                    marker: "/var/lib/rancher/rke2/server",
+                    restart_command: "systemctl restart rke2-server",
+                }),
             },
             Self::K0s => Layout {
                 markers: &["/etc/k0s/containerd.toml"],
@@ -77,7 +83,7 @@ impl ContainerdFlavour {
     /// role.
     pub(super) fn restart_command(self, root: &FsRoot) -> &'static str {
         match self.layout().other_role {
-            Some((marker, restart)) if root.locate(Path::new(marker)).exists() => restart,
+            Some(role) if root.locate(Path::new(role.marker)).exists() => role.restart_command,
             _ => self.layout().restart_command,
         }
     }

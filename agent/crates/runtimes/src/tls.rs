@@ -1,8 +1,8 @@
 //! Finds a runtime's certificates for registries, and saves its CAs in a file, so that the agent
 //! trusts them too. These are the imported CAs, which some messages call adopted.
 //!
-//! A client certificate is only reported. The agent would present it for every user of the node, so
-//! configuring it is the operator's decision.
+//! A runtime's client certificate is not imported, and only causes a warning. The agent would
+//! present it for every user of the node, so configuring it is the operator's decision.
 //!
 //! A parameter `root` is the host's file system, which this process may see under another directory
 //! than `/`.
@@ -162,8 +162,9 @@ impl RuntimeTls {
         config: &Config,
         configured: &[HostPort],
     ) -> Vec<String> {
-        let vias = config.registries.values();
-        let vias = vias.filter_map(|registry| Server::from_url(registry.via.as_ref()?).ok());
+        let registries = config.registries.values();
+        let pull_through_caches =
+            registries.filter_map(|registry| Server::from_url(registry.via.as_ref()?).ok());
         let warning = |server: Server| {
             let host = server.authority();
             format!(
@@ -172,7 +173,10 @@ impl RuntimeTls {
                  all users of this node then have its rights"
             )
         };
-        let used_servers = configured.iter().filter_map(api_server).chain(vias);
+        let used_servers = configured
+            .iter()
+            .filter_map(api_server)
+            .chain(pull_through_caches);
         let warnings = used_servers
             .filter(|server| self.mutual_tls_servers.contains(server))
             .filter(|server| {
@@ -185,8 +189,8 @@ impl RuntimeTls {
 }
 
 /// Replaces a runtime's entries in the list of imported CAs at `path`, and returns the earlier
-/// ones. An unusable list counts as empty, and is replaced. Returns `None` without writing if the
-/// list is unchanged, because each write makes a running agent do a hot restart.
+/// entries. An unusable list counts as empty, and is replaced. Returns `None` without writing if
+/// the list is unchanged, because each write makes a running agent do a hot restart.
 pub(super) fn save_imported_cas(
     path: &Path,
     runtime: RuntimeKind,

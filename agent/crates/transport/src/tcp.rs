@@ -1,5 +1,5 @@
 //! TLS 1.3 over TCP, for bulk transfers. It uses the same certificates and message frames as the
-//! QUIC transport, and takes a third of the CPU time on ordinary Ethernet.
+//! QUIC transport, and takes a third of QUIC's CPU time on ordinary Ethernet.
 //!
 //! A connection carries one stream at a time, opened by the dialling side. The connection is reused
 //! once the stream has ended on both sides. Aborting a stream halfway usually closes its

@@ -37,16 +37,17 @@ pub async fn run(pulls: Arc<Pulls>, scrub_interval: Option<Duration>) {
     let limit = RateLimit::with_shared_rate(Arc::new(AtomicU64::new(SCRUB_BYTES_PER_SECOND)));
     let store = pulls.context.store.clone();
     loop {
-        for (task, length) in store.take_damaged() {
+        let blobs_to_repair = store.take_damaged();
+        for (task, length) in blobs_to_repair {
             if let Err(error) = pulls.fetch_from_peers(task, length).await {
                 tracing::debug!(%task, %error, "fetching a task from peers failed");
             }
         }
-        let has_scrubbed = match scrub_interval {
+        let was_any_scrub_due = match scrub_interval {
             Some(scrub_interval) => store.scrub(scrub_interval, &limit).await,
             None => false,
         };
-        if !has_scrubbed {
+        if !was_any_scrub_due {
             sleep(scrub_interval.unwrap_or(POLL_INTERVAL).min(POLL_INTERVAL)).await;
         }
     }
@@ -99,7 +100,8 @@ impl Pulls {
         if self.find_complete(&task).is_some() {
             return Ok(true);
         }
-        if self.context.transport.is_none() {
+        let has_no_cluster = self.context.transport.is_none();
+        if has_no_cluster {
             return Ok(false);
         }
         let whole = &(0..length);
@@ -107,10 +109,11 @@ impl Pulls {
             task,
             length,
             ranges: from_ref(whole),
+            // Without a client's request, the pull does not contact the upstream.
             client: None,
             whole_file_download,
             // Like a prefetch, this starts only while fewer than half of the allowed pulls are
-            // running. The rest is reserved for clients' requests.
+            // running. The other half is reserved for clients' requests.
             pulls_max: PULLS_MAX_FOR_BACKGROUND,
         };
         let handle = running::join_or_start(self, demand).await?;

@@ -118,19 +118,21 @@ impl Rollouts {
 
     /// Returns the plan for a manifest that a registry has served as an image, once containerd has
     /// stored it. Returns `None` if the manifest is not new or has no plan, or if `unpack` is not
-    /// set for its repository. A registry checks that the layers of an image's manifest are in its
-    /// repository, so the plan names no layer of another repository.
+    /// set for its repository.
+    ///
+    /// The plan cannot name another repository's private layer, because a registry checks that the
+    /// layers of an image's manifest are in the manifest's own repository.
     async fn plan_if_new(&self, scope: Scope, manifest: ImageContent) -> Option<UnpackPlan> {
-        // The proxy records the repository's name just after it has served the repository's first
-        // manifest, so the name may not be there yet.
+        // The repository's name, as image names spell it, is a fact. The proxy records that fact
+        // just after it has served the repository's first manifest, so it may not be there yet.
         sleep(POLL_INTERVAL).await;
         let repository = self.inventory.facts.trusted_repository_name(&scope)?;
         if !self.repositories.policy(&repository).unpack {
             return None;
         }
         let name: ImageName = format!("{repository}@{}", manifest.digest).parse().ok()?;
-        let stored_for = self.wait_until_stored(manifest).await;
-        if stored_for > NEW_PERIOD {
+        let age_in_containerd = self.wait_until_stored(manifest).await;
+        if age_in_containerd > NEW_PERIOD {
             return None;
         }
         let content = &self.inventory.content;
@@ -157,7 +159,7 @@ impl Rollouts {
         plan.inspect_err(log_error).ok()
     }
 
-    /// Waits until containerd has a manifest or a blob, and returns for how long it has had it.
+    /// Waits until containerd has a manifest or a blob, and returns the time since it was stored.
     async fn wait_until_stored(&self, item: ImageContent) -> Duration {
         loop {
             match self.inventory.content.runtime_stored_at(item).await {
@@ -171,9 +173,9 @@ impl Rollouts {
         if !self.record_if_unseen(&plan) {
             return;
         }
-        // The inner `None` means that this node is the home. A home replies `false` if its
-        // configuration does not set `unpack` for the repository. Unless another member replies
-        // `true` as the home, this node tells all members itself.
+        // In the ranking, `None` stands for this node. This node tells all members itself if it is
+        // the home, or if the home does not reply `true` in time. A home replies `false` if its
+        // configuration does not set `unpack` for the repository.
         if let Some(&Some(home)) = self
             .members
             .ranked_as_home_of(plan.name.qualified_repository())

@@ -24,11 +24,12 @@ pub(crate) const GRANT_TTL: Duration = Duration::from_secs(60);
 pub(super) const REFUSAL_TTL: Duration = Duration::from_secs(5);
 
 /// The capacity of `AccessCache::client_refusals` and of `AccessCache::blob_lengths`. If a refusal
-/// is evicted, the client's earlier grants still expire by themselves. If a blob's length is
-/// evicted, the length that its manifest lists is used.
+/// is evicted, the grants that it has revoked can count again, but only until they expire. If a
+/// blob's length is evicted, the length that its manifest lists is used.
 const REMEMBERED_MAX: NonZeroUsize = NonZeroUsize::new(16384).unwrap();
 
-/// The results of access checks at registries, with what revokes or corrects them.
+/// The results of access checks at registries. It also has the refusals that revoke cached grants,
+/// and the lengths that registries have reported for blobs.
 pub(super) struct AccessCache {
     access_results: GrantCache<AccessQuery, AccessResult>,
     /// When each client was last refused access to a repository or to a whole registry (the
@@ -40,7 +41,8 @@ pub(super) struct AccessCache {
     /// afterwards, and each removal would scan the cache. Refusals are frequent, because the
     /// challenge (a 401) that begins each pull is a refusal too.
     client_refusals: LruCache<(Scope, OutageIdentity), Instant>,
-    /// The lengths of blobs in the registry's own responses.
+    /// Each blob's length from the registry's response for that blob. A manifest may list another
+    /// length.
     blob_lengths: LruCache<(Repository, Digest), u64>,
 }
 
@@ -105,7 +107,7 @@ impl AccessCache {
         }
     }
 
-    /// Revokes a client's grants from before `now`.
+    /// Revokes a client's grants for `repository` from before `now`.
     pub(super) fn revoke_client_grants(
         &mut self,
         repository: &Repository,

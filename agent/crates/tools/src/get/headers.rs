@@ -11,8 +11,8 @@ use http::header::{
 /// A user-supplied header.
 pub(super) type Header = (HeaderName, HeaderValue);
 
-/// Headers that the user may not set, because `darter get` always downloads the whole file, and
-/// resumes by itself.
+/// Headers that the user may not set. The first two select a range, but `darter get` always
+/// downloads the whole file, and resumes by itself. The others belong to the HTTP client.
 const RESERVED: [HeaderName; 5] = [
     RANGE,
     IF_RANGE,

@@ -41,7 +41,8 @@ pub(super) struct DamageLog {
 
 #[derive(Clone, Copy)]
 struct DamageRecord {
-    /// The greatest offset at which a client with wrong bytes can resume.
+    /// The greatest offset that a client with wrong bytes may have reached. An open-ended range
+    /// that starts later cannot come from such a client, and is not refused.
     resume_offset_max: u64,
     refused_until: Instant,
 }
@@ -53,15 +54,15 @@ impl DamageLog {
             let mut words = line.split(' ');
             let task = words.next()?.parse().ok()?;
             let resume_offset_max = words.next()?.parse().ok()?;
-            let unix_end = Duration::from_secs(words.next()?.parse().ok()?);
-            Some((task, resume_offset_max, unix_end))
+            let refused_until_unix = Duration::from_secs(words.next()?.parse().ok()?);
+            Some((task, resume_offset_max, refused_until_unix))
         };
         let parse =
             |_version, body: &[u8]| str::from_utf8(body).ok()?.lines().map(parse_line).collect();
         let saved: Vec<_> = FILE.read(directory, parse).unwrap_or_default();
         let tasks = LruTable::default();
-        for (task, resume_offset_max, unix_end) in saved {
-            if let Some(time_left) = unix_end.checked_sub(unix_time()) {
+        for (task, resume_offset_max, refused_until_unix) in saved {
+            if let Some(time_left) = refused_until_unix.checked_sub(unix_time()) {
                 // A clock that was set back must not prolong the refusal.
                 let refused_until = clock::now() + time_left.min(REFUSAL_TTL);
                 tasks.insert(
@@ -101,11 +102,12 @@ impl DamageLog {
     pub(super) fn save(&self, now: Instant) -> std::io::Result<()> {
         let directory = lock(&self.directory);
         let line = |(task, record): (&TaskId, &DamageRecord)| {
-            let unix_end = unix_time() + record.refused_until.checked_duration_since(now)?;
+            let refused_until_unix =
+                unix_time() + record.refused_until.checked_duration_since(now)?;
             Some(format!(
                 "{task} {} {}\n",
                 record.resume_offset_max,
-                unix_end.as_secs()
+                refused_until_unix.as_secs()
             ))
         };
         // The least recently used comes first, so that reading the file restores the order.
@@ -113,19 +115,19 @@ impl DamageLog {
         FILE.write(&directory, lines.as_bytes())
     }
 
-    /// Returns whether a request for the rest of `task` is refused. `offset` is the start of an
-    /// open-ended range, or `None` for a range that names its end. The latter may also come from a
-    /// new download that fetches the file range by range, so it is refused only briefly.
+    /// Returns whether a request for the rest of `task` is refused. `open_range_start` is `None`
+    /// for a closed range, which names its last byte. A closed range may also come from a new
+    /// download that fetches the file range by range, so it is refused only briefly.
     pub(super) fn refuses_resumption(
         &self,
         task: TaskId,
-        offset: Option<u64>,
+        open_range_start: Option<u64>,
         now: Instant,
     ) -> bool {
         let Some(record) = self.tasks.get(&task) else {
             return false;
         };
-        match offset {
+        match open_range_start {
             Some(offset) => offset <= record.resume_offset_max && now < record.refused_until,
             // The record was made or last renewed at `refused_until - REFUSAL_TTL`. This tests
             // whether that was less than `CLOSED_RANGE_REFUSAL_TTL` ago.
@@ -148,11 +150,12 @@ mod tests {
         let now = Instant::now();
         let [task, other] = [1, 2].map(|byte| TaskId::file([byte; 32]));
         let resume_offset_max = 9;
+        let closed_range = None;
         log.record(task, resume_offset_max, now);
         assert!(!log.refuses_resumption(task, Some(10), now));
         assert!(!log.refuses_resumption(other, Some(5), now));
-        assert!(log.refuses_resumption(task, None, now));
-        assert!(!log.refuses_resumption(task, None, now + CLOSED_RANGE_REFUSAL_TTL));
+        assert!(log.refuses_resumption(task, closed_range, now));
+        assert!(!log.refuses_resumption(task, closed_range, now + CLOSED_RANGE_REFUSAL_TTL));
         assert!(log.refuses_resumption(task, Some(5), now + REFUSAL_TTL / 2));
         assert!(!log.refuses_resumption(task, Some(5), now + REFUSAL_TTL));
     }
