@@ -120,7 +120,7 @@ impl SeedList {
             seeds: self.seeds(),
             all_queries_answered: are_all_resolved,
         };
-        // `resolve_names_for` detects a dropped receiver.
+        // Sending fails only if the receiver is dropped, which `resolve_names_for` detects.
         let _ = self.updates.send(update).await;
     }
 
@@ -152,7 +152,7 @@ impl SeedList {
                 }
                 Ok(((host, _), Ok(Ok(_)))) => format!("{host}: no addresses"),
                 Ok(((host, _), Ok(Err(error)))) => format!("{host}: {error}"),
-                Ok(((host, _), Err(_))) => format!("{host}: no answer"),
+                Ok(((host, _), Err(_timed_out))) => format!("{host}: no answer"),
                 Err(error) => error.to_string(),
             };
             tracing::debug!(failure, "cannot resolve a seed name");
@@ -176,6 +176,7 @@ mod tests {
         }
         let earlier_address: SocketAddr = "10.0.0.9:8002".parse().unwrap();
         let failing_name = ("gone.invalid".to_owned(), 8002);
+        // The lookup of an IP address succeeds without a DNS server.
         let resolving_name = ("127.0.0.3".to_owned(), 8002);
         let mut list = SeedList::new(SourceId(0), mpsc::channel(1).0);
         list.names

@@ -11,7 +11,7 @@ use darter_tracker::NodeId;
 use crate::times;
 
 /// The members that recently failed to answer a call. This node *skips* them when it chooses a
-/// task's homes. Bounded by the cluster size.
+/// task's homes. There is at most one entry for each member of the cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SilentMembers {
     members: BTreeMap<NodeId, SilentMember>,
@@ -28,9 +28,9 @@ struct SilentMember {
 
 impl SilentMembers {
     /// Records that `member` did not answer a call. `packet_count_at_call` is `None` if a packet
-    /// has arrived from the member since the call. Otherwise its next packet shows that it was slow
-    /// rather than dead, and ends the skipping. In any case, the skipping ends after
-    /// `times::STALE`, or when the member answers a call.
+    /// has arrived from the member since the call. If it is `Some`, the member's next packet shows
+    /// that it was slow rather than dead, and ends the skipping. In any case, the skipping ends
+    /// after `times::STALE`, or when the member answers a call.
     pub fn record_silence(
         &mut self,
         member: NodeId,
@@ -69,8 +69,8 @@ impl SilentMembers {
     }
 }
 
-/// Detects signs of life from packet counts. Packets that only acknowledge this node's own count
-/// too.
+/// Detects signs of life from packet counts. Even a packet that only acknowledges one of this
+/// node's packets is a sign of life.
 #[derive(Debug, Default)]
 pub struct PacketCounts {
     /// The packet count of each member at the previous `poll_active_members`.
@@ -78,8 +78,8 @@ pub struct PacketCounts {
 }
 
 impl PacketCounts {
-    /// Returns the `members` that have sent packets since this method last ran, provided that they
-    /// were passed to that call too.
+    /// Returns the `members` that have sent packets since this method last ran. A member that was
+    /// not in `members` at that time has no earlier count to compare with, and is left out.
     pub fn poll_active_members(
         &mut self,
         members: impl IntoIterator<Item = NodeId>,
@@ -116,7 +116,7 @@ pub struct OwnStallDetector {
 
 impl OwnStallDetector {
     /// Records that this node's loop is running. The first call after a stall reveals the stall,
-    /// because it comes later than `expect_wake_by` has announced.
+    /// because it comes after the deadline that was passed to `expect_wake_by`.
     pub fn record_wake(&mut self, now: Instant) {
         let lateness = self
             .wake_due_at
@@ -173,13 +173,13 @@ mod tests {
         silent_members.record_silence(member, Some(7), now);
         assert!(
             is_skipped(&silent_members, 7, now) && !is_skipped(&silent_members, 8, now),
-            "it was late"
+            "a further packet shows that the member was only slow"
         );
         assert!(!is_skipped(&silent_members, 7, now + times::STALE));
         silent_members.record_silence(member, None, now);
         assert!(
             is_skipped(&silent_members, 8, now),
-            "its packets were no answer"
+            "further packets do not end the skipping"
         );
         silent_members.record_response(member);
         assert!(!is_skipped(&silent_members, 8, now));
@@ -204,7 +204,7 @@ mod tests {
         assert_eq!(
             counts.poll_active_members([active], packet_count(4)),
             [],
-            "it was not looked at meanwhile"
+            "the previous poll did not include this member"
         );
     }
 

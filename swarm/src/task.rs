@@ -109,7 +109,7 @@ pub struct Downloader {
     /// Whether the last trial has found the upstream far faster than the peers. It is `None` unless
     /// a result waits for `poll_upstream_won_trial` to take it.
     has_upstream_won_trial: Option<bool>,
-    /// How long each peer may be silent before its requests fail.
+    /// How long each peer may be silent before this node's requests to it fail.
     silence_timeouts: SilenceEstimator,
     unannounced: UnannouncedPieces,
     alarm: Alarm,
@@ -193,9 +193,9 @@ impl Downloader {
         self.is_scattered = is_scattered;
     }
 
-    /// Makes this the pull of a part of a file that has `length` bytes. The pull's batches are then
-    /// at least as large as the pieces that the whole file would have. Call this before the first
-    /// event.
+    /// Tells the pull that its task is one part of a file, and that the whole file has `length`
+    /// bytes. The pull's batches are then at least as large as the pieces that the whole file would
+    /// have. Call this before the first event.
     pub(crate) fn set_whole_file_length(&mut self, length: u64) {
         self.pieces_per_batch_min = batch::piece_count_min_for_part(&self.geometry, length);
     }
@@ -286,8 +286,9 @@ impl Downloader {
         now: Instant,
     ) {
         // A Register lists the runs in progress, and the home grants leases for them, which
-        // `move_to_new_leases` attaches to the runs. The home does not know of a run that began
-        // after the Register was sent.
+        // `move_to_new_leases` attaches to the runs. A late response from a higher-ranked home
+        // normally makes this node switch to that home. But that would stop any run that began
+        // after the Register was sent, so `record_registered` checks for such runs.
         let has_run_started_since = |sent_at| self.upstream_runs.has_run_started_since(sent_at);
         let is_current_home =
             self.link
@@ -318,17 +319,19 @@ impl Downloader {
             // node registers there again.
             _ if !is_current_home => {}
             PullPieceResponse::Lease(lease) => {
-                // An offer is *withheld* if the peer that made it has not answered this node's
-                // request for a turn for a long time.
+                // A peer *withholds* a piece if it offers the piece, but has long left this node's
+                // request for a turn unanswered. If this lease is for such a piece, the peer's
+                // offers are forgotten, so that the reader does not wait as long for each further
+                // piece.
                 self.forget_withheld_offers(lease.pieces.first, now);
                 let next_call_at = self.start_leased_run(home, lease, now);
                 self.start_trial_if_requested(lease.pieces);
                 self.link.schedule_pull_piece(next_call_at);
             }
-            PullPieceResponse::Pieces(sources) => {
-                self.add_holders_named_by_home(&sources, now);
+            PullPieceResponse::Pieces(holders) => {
+                self.add_holders_named_by_home(&holders, now);
                 self.link.pull_piece_calls.record_urgent_piece_sources(
-                    &sources,
+                    &holders,
                     self.tuning.urgent_retry_delay,
                     now,
                 );
@@ -359,8 +362,8 @@ impl Downloader {
                 self.link
                     .schedule_pull_piece(if at_once { now } else { now + delay });
             }
-            // The home counts this node as complete. If pieces are still missing, the delay only
-            // prevents a busy loop.
+            // The home believes that this node has all pieces. If some are missing after all, the
+            // node asks again, and the delay prevents a busy loop.
             PullPieceResponse::Finish { .. } => self.link.schedule_pull_piece(now + times::GONE),
         }
         self.advance(now);
@@ -382,8 +385,9 @@ impl Downloader {
                 .apply_lease_state((home, lease), response.lease);
             self.actions.extend(stop_actions);
             if is_current_home && response.lease == LeaseState::Over {
-                // Ask for the next run. A partial read does so even if the home has asked for a
-                // delay.
+                // Ask for the next run. For a partial read, `is_due_at_once` keeps that call from
+                // being postponed, even by the minimum interval between calls about an urgent
+                // piece.
                 self.link.schedule_pull_piece(now);
                 self.link.pull_piece_calls.is_due_at_once |= self.is_partial_read();
             }
@@ -419,7 +423,8 @@ impl Downloader {
     }
 
     /// The members whose liveness matters: the home if a response is pending, neighbours with a
-    /// pending turn or piece, and members whose requests have timed out because they were silent.
+    /// pending turn or piece, and members that were silent for so long that this node's requests to
+    /// them have timed out.
     #[must_use]
     pub(crate) fn awaited_members(&self) -> Vec<NodeId> {
         let awaited_neighbours = self
@@ -539,6 +544,8 @@ impl Downloader {
     pub fn set_is_prefetch(&mut self, is_prefetch: bool, now: Instant) {
         if self.readers.is_prefetch != is_prefetch {
             self.readers.is_prefetch = is_prefetch;
+            // A prefetch is allowed no run while the upstream rate-limits this node. So a pull that
+            // stops being a prefetch may now be allowed to ask for a lease.
             if self.link.pull_piece_calls.is_at_run_limit {
                 self.link.schedule_pull_piece(now);
             }
@@ -620,8 +627,9 @@ impl Downloader {
     /// session or a request for a turn has failed.
     fn blame(&mut self, peer: NodeId, pieces: Vec<PieceRange>, kind: ErrorKind) {
         // An unreachable home cannot receive a complaint about itself. A home that has failed in
-        // another way, such as by lacking a piece that it has offered, must receive one. Only the
-        // home can correct its list of holders, and until it does, it would not lease the piece.
+        // another way, such as by lacking a piece that it has offered, must receive one. Otherwise
+        // it would go on counting itself as a holder of that piece, and so would grant no lease for
+        // it.
         let can_be_told = |home: &NodeId| {
             *home != peer || !matches!(kind, ErrorKind::Unreachable | ErrorKind::Silent)
         };

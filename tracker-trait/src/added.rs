@@ -5,7 +5,8 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 /// An optional trailing field that the first version of a message lacks.
 ///
 /// `None` is encoded as no bytes. A member of an earlier release therefore understands every
-/// message that leaves the field unset. In that member's own messages, the field decodes as `None`.
+/// message that leaves the field unset. When such a member sends a message, the field is missing,
+/// and decodes as `None`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Added<T>(pub Option<T>);
 
@@ -27,9 +28,9 @@ impl<T: Serialize> Serialize for Added<T> {
 
 impl<'de, T: Deserialize<'de>> Deserialize<'de> for Added<T> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        // An error normally means that the message has ended, so the field is absent. If the field
-        // is present but invalid, any bytes of it that were not read are left over, and the reader
-        // of the message's frame rejects leftover bytes.
+        // An error normally means that the message has ended, so the field is absent. A field that
+        // is present but invalid also becomes `None` here. If that leaves some of its bytes unread,
+        // the code that decodes the whole frame rejects the message.
         Ok(Self(T::deserialize(deserializer).ok()))
     }
 }
@@ -44,27 +45,30 @@ mod tests {
 
     #[derive(Debug, PartialEq, Serialize, Deserialize)]
     struct OldMessage {
-        one: u32,
+        original_field: u32,
     }
 
     #[derive(Debug, PartialEq, Serialize, Deserialize)]
     struct NewMessage {
-        one: u32,
-        two: Added<Pause>,
+        original_field: u32,
+        added_field: Added<Pause>,
     }
 
     #[test]
     fn an_unset_field_takes_no_bytes() {
         let unset = NewMessage {
-            one: 7,
-            two: Added::default(),
+            original_field: 7,
+            added_field: Added::default(),
         };
         let bytes = postcard::to_stdvec(&unset).unwrap();
-        assert_eq!(bytes, postcard::to_stdvec(&OldMessage { one: 7 }).unwrap());
+        assert_eq!(
+            bytes,
+            postcard::to_stdvec(&OldMessage { original_field: 7 }).unwrap()
+        );
         assert_eq!(postcard::from_bytes::<NewMessage>(&bytes).unwrap(), unset);
         let set = NewMessage {
-            one: 7,
-            two: Added(Some(Pause {
+            original_field: 7,
+            added_field: Added(Some(Pause {
                 registry: UpstreamKey(9),
                 left: Duration::from_secs(3),
             })),
@@ -73,7 +77,9 @@ mod tests {
         assert_eq!(postcard::from_bytes::<NewMessage>(&bytes).unwrap(), set);
         // A truncated field decodes as `None`.
         assert_eq!(
-            postcard::from_bytes::<NewMessage>(&bytes[..3]).unwrap().two,
+            postcard::from_bytes::<NewMessage>(&bytes[..3])
+                .unwrap()
+                .added_field,
             Added::default()
         );
     }

@@ -2,9 +2,9 @@
 //! one *entry* of the configuration's section `hold`. The swarm then serves each file from the
 //! folder, so the cache needs no copy.
 //!
-//! A *revision* is one version of the folder's files. A file is stored once for all folders, and
-//! its *key* is its name there (`HeldFile::key`). To *stage* a file is to link it into the folder's
-//! next revision.
+//! A *revision* is one version of the folder's files. A file is stored once for all folders, in the
+//! directory `.darter/files`. Its *key* is its name in that directory (`HeldFile::key`). To *stage*
+//! a file is to link it into the folder's next revision.
 //!
 //! A model's file is *small* if it is too short to be pulled through the swarm
 //! (`HubDocuments::is_small_file`). For outages, the proxy saves such a file as a *document*, whose
@@ -66,8 +66,8 @@ struct FileWriter {
     /// Computes the hash that is saved beside the file, to detect damage later.
     blake3: blake3::Hasher,
     /// Computes the file's SHA-256 where it is needed. A small file's task is derived from it. A
-    /// file with a listed digest but no task is checked with it, because the proxy does not check
-    /// such a file.
+    /// file with a listed digest but no task is compared with that digest here, because the proxy
+    /// does not check such a file.
     sha256: Option<DigestHasher>,
     /// Whether the swarm may serve bytes from this file before it has its final key.
     is_served_while_written: bool,
@@ -95,9 +95,9 @@ impl Destination for Download<'_> {
                 .total_bytes
                 .fetch_add(held_file.length, Ordering::Relaxed);
         }
-        // A response with neither a task nor the length that the hub lists may be a sign-in page.
-        // It does not show that this entry may have the file, so the entry must not get a copy that
-        // the node has stored already.
+        // A response with neither a task nor the length that the hub lists may be a gateway's HTML
+        // page that asks for a password. It does not show that this entry may have the file, so the
+        // entry must not get a copy that the node has stored already.
         let has_listed_length = body.length.is_some() && body.length == listed.size;
         let is_access_proven = held_file.task.is_some() || has_listed_length;
         // The proxy saves a small file for outages only if all of it is read. So a small file is
@@ -203,7 +203,8 @@ impl<'a> Download<'a> {
     /// Builds a file's record from its listing and its response, without a key yet. Fails if the
     /// length differs from the listed one, or if the response is likely to be a gateway's page.
     fn describe(&self, listed: &RevisionFile, body: &FileBody) -> Result<HeldFile, HoldError> {
-        listed.verify(body.length, None)?;
+        let unknown_digest = None;
+        listed.verify(body.length, unknown_digest)?;
         // `has_version` says that the upstream identifies the version of the file, so that a change
         // shows without a download. `Swarm(None)` is a file of unknown length.
         let (task, has_version) = match body.served_from {
@@ -223,8 +224,8 @@ impl<'a> Download<'a> {
             )
             .into());
         }
-        // The task is only used if it has a known length, and matches the digest that the hub
-        // lists.
+        // The task is only used if the response states its length. If the hub lists a digest, the
+        // task must also be named by that digest.
         let is_usable = |task: &TaskId| {
             body.length.is_some()
                 && listed
@@ -251,8 +252,9 @@ impl<'a> Download<'a> {
     }
 
     /// Makes a written file durable under its final key, and lets the swarm serve it. If the node
-    /// has the same bytes already, whichever credentials have fetched them, only that copy stays.
-    /// Otherwise the final key is `known_key`, or without one the hash of the contents.
+    /// has a file with the same bytes already, the new file is deleted, and the revision uses the
+    /// existing one and its key, even if other credentials have fetched it. Otherwise the final key
+    /// is `known_key`, or without one the hash of the contents.
     async fn finish(
         &self,
         mut held_file: HeldFile,
@@ -328,7 +330,8 @@ impl<'a> Download<'a> {
             // A response without a length must not fill the disk, so `verify` fails it as soon as
             // it exceeds the listed size.
             if listed.size.is_some_and(|size| end > size) {
-                listed.verify(Some(end), None)?;
+                let unknown_digest = None;
+                listed.verify(Some(end), unknown_digest)?;
             }
             writer = self
                 .context
@@ -425,8 +428,9 @@ pub(super) async fn start_serving_from_file(
         length,
         path: &path,
     };
+    let previously_written_bytes = 0;
     pulls
-        .replace_cached_copies_with_file(file, 0, length)
+        .replace_cached_copies_with_file(file, previously_written_bytes, length)
         .await?;
     Ok(pulls.start_serving_from_file(file).await?)
 }

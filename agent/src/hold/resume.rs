@@ -17,8 +17,8 @@ use crate::preheat::client::{CONCURRENT_DOWNLOADS, PreheatProgress};
 
 /// The place where an entry's files are stored: a held folder, or the cache.
 pub(super) trait Destination: Sync {
-    /// Adds a file that was complete earlier to the new revision. Returns `false` if this
-    /// destination does not have the file.
+    /// Adds `file`, which was complete before this attempt, to the new revision. Returns `false` if
+    /// this destination does not have the file.
     fn reuse(&self, file: &HeldFile) -> impl Future<Output = Result<bool, HoldError>> + Send;
 
     /// Downloads a file.
@@ -67,8 +67,9 @@ impl<'a> Resumption<'a> {
         let is_same_revision =
             previous.content_id == next.content_id && previous.commit == next.commit;
         let files_of_previous = previous.files.iter().filter(|_| is_same_revision).cloned();
-        // This node cannot share a file that has no task. So such a file is requested again, unless
-        // it is empty, and the new download may give it a task.
+        // This node cannot share a file that has no task. So such a file of the previous revision
+        // is requested again, because the new download may give it a task. An empty file needs no
+        // task, and is reused.
         let files = files_of_previous
             .filter(|file| file.task.is_some() || file.length == 0)
             .chain(files_of_earlier_attempts.await?);

@@ -140,8 +140,8 @@ impl HostPattern {
 
     /// Returns whether the agent intercepts TLS to `host` and `port` if this pattern is in
     /// `hijack.hosts`. Here a pattern without a port covers only 443. Runtimes trust a CA for each
-    /// port separately, so intercepting a host's other ports would make the pulls from those ports
-    /// fail.
+    /// port separately. On the host's other ports they would reject the agent's certificate, and
+    /// their pulls would fail.
     #[must_use]
     pub fn intercepts(&self, host: &str, port: u16) -> bool {
         self.matches(host, port) && self.host.port.unwrap_or(443) == port

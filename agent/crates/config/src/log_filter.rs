@@ -22,8 +22,8 @@ const DEFAULT: &str =
 const DARTER_MODULE_PREFIX: &str = "darter";
 
 /// The *components*: names that a filter may write after `darter_agent::` although their code is in
-/// another crate, each with the module that has that code. The first match wins, so a longer path
-/// precedes its parent.
+/// another crate, each with the module that has that code. For example, `darter_agent::pull` stands
+/// for `darter_exchange::pull`. The first match wins, so a longer path precedes its parent.
 const COMPONENTS: [(&str, &str); 18] = [
     ("net::dial", "darter_upstream::dial"),
     ("source::registry", "darter_upstream"),
@@ -90,7 +90,8 @@ pub fn parse(text: &str) -> Result<EnvFilter, FilterError> {
     if !has_global_level {
         directives.push(DEFAULT.to_owned());
     }
-    // The last directive for a module wins, so the operator's own come last.
+    // The last directive for a module wins, so the directives that the operator has written come
+    // last.
     directives.extend(directives_for_moved_modules(&given));
     directives.extend(given);
     EnvFilter::try_new(directives.join(",")).map_err(|_| FilterError::Unreadable {
@@ -98,7 +99,8 @@ pub fn parse(text: &str) -> Result<EnvFilter, FilterError> {
     })
 }
 
-/// Returns the words that are treated as modules but do not look like darter's.
+/// Returns the directives that are a single word, such as `verbose`, which is no level and does not
+/// start with `darter`. [`parse`] treats such a word as a module.
 pub fn possible_typos(text: &str) -> impl Iterator<Item = &str> {
     let words = text
         .split(',')
@@ -129,8 +131,8 @@ fn directives_for_moved_modules(directives: &[String]) -> Vec<String> {
     copies
 }
 
-/// Normalizes one directive to the syntax of `EnvFilter`. One with a span, as in `module[span]`, is
-/// passed on unchanged, apart from its module's path.
+/// Normalizes one directive to the syntax of `EnvFilter`. A directive with a span, as in
+/// `module[span]`, is passed on unchanged, apart from its module's path.
 fn normalize_directive(word: &str) -> Result<String, FilterError> {
     if let Some((name, span)) = word.split_once('[') {
         return Ok(format!("{}[{span}", logged_module_path(name)));
@@ -305,7 +307,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unknown_level_is_refused_with_the_valid_ones() {
+    fn an_unknown_level_is_refused_with_a_list_of_the_valid_levels() {
         for text in ["foca=loud", "info,foca=loud", "debug=1=2", "foca=7"] {
             let message = parse(text).unwrap_err().to_string();
             assert!(

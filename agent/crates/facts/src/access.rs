@@ -5,19 +5,22 @@
 //! clock. A caller describes its question in an [`AccessRequest`], fetches the facts whose subjects
 //! the request lists, and then calls `may_serve`.
 //!
+//! A fact is stored under a `Scope`, which is one repository or a whole server, and a `Subject`,
+//! which says what the fact is about.
+//!
 //! The principle is that a client gets no more than the upstream last gave it:
 //!
 //! | grant | covers | lasts |
 //! |---|---|---|
-//! | to anonymous clients | content that was known when one of them was last served | for ever |
+//! | to anonymous clients | content known when such a client was last served | for ever |
 //! | to credentials, for an image | that image | `login_ttl`, or for ever |
 //! | to credentials, for the repository | all its content | `login_ttl`, or a day |
 //! | to a token of unknown credentials | all the repository's content | until the token expires |
 //!
-//! A grant to credentials lasts for the setting `login_ttl` if the operator has set it, and
-//! otherwise for the other duration in its row. "Unknown credentials" are those that a client has
-//! exchanged for its token without the agent. A grant to a token lasts no longer than a grant to
-//! credentials for the repository would, but at least a minute.
+//! Where a row has two durations, the second applies if the operator has not set `login_ttl`.
+//! "Unknown credentials" are those that a client has exchanged for its token without the agent. A
+//! grant to a token lasts no longer than a grant to credentials for the repository would, but at
+//! least a minute.
 //!
 //! A refusal ends all earlier grants of the refused client.
 
@@ -64,7 +67,8 @@ pub struct AccessRequest {
 /// name is a keyed hash, so facts never contain the credentials themselves.
 #[derive(Clone, Debug)]
 pub struct Credentials {
-    /// There is a name for each of the cluster's present and former secrets.
+    /// The hash is keyed with the cluster's secret, so there is one name for the present secret and
+    /// one for each former secret.
     pub names: Vec<CredentialName>,
 }
 
@@ -74,8 +78,8 @@ pub struct CredentialName {
     /// The name in the repository's scope, where grants are recorded.
     pub in_repository: Grantee,
     /// The name in the server's scope, which has the facts that concern all its repositories. A
-    /// rejected password is recorded there. The forecast leaves it out, because only a caller that
-    /// has the password can compute it.
+    /// rejected password is recorded there. In the forecast this name is `None`, because computing
+    /// it needs the password.
     pub at_server: Option<Grantee>,
 }
 
@@ -88,10 +92,10 @@ pub enum RequiredGrant {
     Repository,
     /// A grant for the whole repository covers the content, and so does one for only its manifests.
     Manifests,
-    /// Only a grant for one of these classes of a hub's files covers the content. A class is a
-    /// group of files that one grant covers. A grant for the repository is not enough, because a
-    /// gated model shows its listing to clients that may not read its weights. The path of a single
-    /// file counts as a class too.
+    /// Only a grant for one of these classes of a hub's files covers the content. A *class* says
+    /// which files a grant covers, such as all files. The class of a grant for a single file is
+    /// that file's path. A grant for the repository is not enough, because a gated model shows its
+    /// listing to clients that may not read its weights.
     FileClasses(Vec<String>),
 }
 
@@ -132,8 +136,8 @@ impl NotServed {
 
 /// Decides whether a client may be served content while its upstream is down.
 ///
-/// `content` is the fact that the repository has the content. It is `None` for content that every
-/// repository has, which is the empty blob.
+/// `content` is the fact that the repository has the content. It is `None` for the empty blob,
+/// which every repository has.
 ///
 /// # Errors
 /// Returns the first reason against serving, in the order of [`NotServed`].
@@ -197,7 +201,8 @@ impl AccessRequest {
         subjects
     }
 
-    /// Returns the subjects that [`may_serve`] may read in the server's scope.
+    /// Returns the subjects that [`may_serve`] may read in the server's scope. Their facts say when
+    /// the server last rejected the client's password.
     #[must_use]
     pub fn password_subjects(&self) -> Vec<Subject> {
         let at_server = self.names().filter_map(|name| name.at_server);

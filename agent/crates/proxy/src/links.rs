@@ -1,10 +1,11 @@
-//! Rewrites the URLs in an upstream's response, for a client that knows the upstream by a path of
-//! the agent.
+//! Rewrites the URLs in an upstream's response, for a client that reaches the upstream through a
+//! mirror or an endpoint of the agent, such as `/hf`.
 //!
 //! A client resolves relative URLs against the agent's URL, and the result no longer says which
-//! upstream is meant. Its next request, with its credentials, could then go to a different server.
-//! This module therefore resolves every URL. URLs on the server that was asked are mapped to paths
-//! of the agent where possible, others become absolute, and invalid ones are dropped.
+//! upstream is meant: it may lack the `/hf`, for example. The client's next request, with its
+//! credentials, could then go to a different server. This module therefore resolves every URL. URLs
+//! on the server that was asked are mapped to paths of the agent where possible, others become
+//! absolute, and invalid ones are dropped.
 
 use darter_upstream::{Upstream, resolve_location};
 use http::Uri;
@@ -34,7 +35,8 @@ pub(crate) struct LinkMap {
 
 impl LinkMap {
     /// Maps a URL of the upstream to a path of the agent, if possible. A URL with its own `ns`
-    /// parameter cannot be mapped, because the agent would read it as another registry.
+    /// parameter cannot be mapped, because the agent would take that parameter for the name of the
+    /// registry that the client wants.
     pub(crate) fn to_agent_path(&self, url: &Uri) -> Option<String> {
         let rest = url.path().strip_prefix(&self.upstream_base_path)?;
         if has_ns_parameter(url) || !(rest.is_empty() || rest.starts_with('/')) {

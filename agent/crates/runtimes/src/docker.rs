@@ -28,7 +28,7 @@ use super::upstream::redacted_host_url;
 /// The name of docker's systemd unit.
 const SERVICE: &str = "docker";
 /// dockerd's configuration file.
-pub(super) const DAEMON: &str = "/etc/docker/daemon.json";
+pub(super) const DAEMON_JSON: &str = "/etc/docker/daemon.json";
 /// The directory in which docker looks for the certificates of each registry.
 pub(super) const CERTS_DIR: &str = proxy::DOCKER_CERTS;
 
@@ -37,7 +37,7 @@ pub(super) fn plan(setup: &RuntimeSetup<'_>) -> anyhow::Result<RuntimePlan> {
     let config = &setup.config;
     let root = &setup.root;
     let no_proxy = &setup.args.no_proxy;
-    refuse_bypassed(&setup.registries, no_proxy)?;
+    refuse_registries_in_no_proxy(&setup.registries, no_proxy)?;
     let plain_http = plain_http_registries(root, config, no_proxy)?;
     let over_tls: Vec<_> = setup
         .registries
@@ -53,8 +53,8 @@ pub(super) fn plan(setup: &RuntimeSetup<'_>) -> anyhow::Result<RuntimePlan> {
     }
     let daemon_json = read_daemon_json(root)?;
     let registries = intercepted_registries(config, over_tls, &daemon_json)?;
-    // Docker Hub may have been added.
-    refuse_bypassed(&registries, no_proxy)?;
+    // The check is repeated because `intercepted_registries` may have added Docker Hub.
+    refuse_registries_in_no_proxy(&registries, no_proxy)?;
     let unit = SystemdUnit::read(root, SERVICE)?;
     let mut plan = RuntimePlan::default();
     proxy::refuse_other_proxy(
@@ -62,7 +62,7 @@ pub(super) fn plan(setup: &RuntimeSetup<'_>) -> anyhow::Result<RuntimePlan> {
         daemon_json_proxy(&daemon_json, "https-proxy").as_ref(),
     )?;
     if let Some(no_proxy) = daemon_json_proxy(&daemon_json, "no-proxy") {
-        let cause = proxy::cause_from_no_proxy_list(setup, DAEMON, &no_proxy.value);
+        let cause = proxy::cause_from_no_proxy_list(setup, DAEMON_JSON, &no_proxy.value);
         plan.likely_test_failure_causes.extend(cause);
     }
     let extra_lines = http_proxy_lines(setup, &unit, &daemon_json, &plain_http, &mut plan);
@@ -113,28 +113,30 @@ pub(super) fn plain_http_registries(
         }
     }
     plain_http.retain(|entry| {
-        let is_excluded = |host| is_intercepted_or_bypassed(config, no_proxy, &host);
+        let is_excluded = |host| is_intercepted_or_in_no_proxy(config, no_proxy, &host);
         !is_loopback(entry) && !entry.parse().is_ok_and(is_excluded)
     });
     Ok(plain_http)
 }
 
 /// Fails if `--no-proxy` lists one of `registries`.
-fn refuse_bypassed(registries: &[HostPort], no_proxy: &[HostPort]) -> anyhow::Result<()> {
+fn refuse_registries_in_no_proxy(
+    registries: &[HostPort],
+    no_proxy: &[HostPort],
+) -> anyhow::Result<()> {
     if let Some(bypassed_registry) = no_proxy
         .iter()
         .find(|bypassed| registries.iter().any(|host| same_registry(host, bypassed)))
     {
         bail!(
-            "{both} bypasses the agent (--no-proxy), so none of its images would be shared. \
-             Remove it from --no-proxy or from the registries",
-            both = bypassed_registry
+            "{bypassed_registry} bypasses the agent (--no-proxy), so none of its images would be \
+             shared. Remove it from --no-proxy or from the registries"
         );
     }
     Ok(())
 }
 
-fn is_intercepted_or_bypassed(config: &Config, no_proxy: &[HostPort], host: &HostPort) -> bool {
+fn is_intercepted_or_in_no_proxy(config: &Config, no_proxy: &[HostPort], host: &HostPort) -> bool {
     is_intercepted(config, host)
         || no_proxy
             .iter()
@@ -180,8 +182,9 @@ fn intercepted_registries(
             bail!(
                 "hijack.hosts includes Docker Hub, for which docker only accepts a custom CA with \
                  containerd's image store. If docker info shows io.containerd.snapshotter.v1, put \
-                 \"features\": {{\"containerd-snapshotter\": true}} into {DAEMON} (this changes \
-                 nothing in that case) and run this again; otherwise remove {} from hijack.hosts",
+                 \"features\": {{\"containerd-snapshotter\": true}} into {DAEMON_JSON} (this \
+                 changes nothing in that case) and run this again; otherwise remove {} from \
+                 hijack.hosts",
                 DOCKER_HUB_API_HOST
             );
         }
@@ -222,7 +225,8 @@ fn trust_agent_ca(
     plan: &mut RuntimePlan,
 ) -> anyhow::Result<()> {
     let certs_dir = Path::new(CERTS_DIR);
-    let hosts = HostsConfig::find(root, certs_dir, &[], name)?;
+    let fallback_folders = &[];
+    let hosts = HostsConfig::find(root, certs_dir, fallback_folders, name)?;
     let cert_path = certs_dir.join(name).join(AGENT_CERT_FILE);
     plan.files.push(DesiredFile::wholly_owned(
         &cert_path,
@@ -230,8 +234,8 @@ fn trust_agent_ca(
     ));
     // A registry without a directory of its own inherits the settings in the directory `_default`.
     let is_inherited = hosts.inherited_from().is_some();
-    // containerd's lookup prefers a directory named `HOST_PORT_` to `HOST:PORT`. If such a
-    // directory exists, it needs the CA too.
+    // containerd's lookup prefers a directory with a name like `example.org_5000_` to
+    // `example.org:5000`. If the former exists, it needs the CA too.
     if hosts.folder != certs_dir.join(name) {
         plan.files.push(DesiredFile::wholly_owned(
             hosts.folder.join(AGENT_CERT_FILE),
@@ -245,19 +249,20 @@ fn trust_agent_ca(
         return Ok(());
     }
     let path = hosts.folder.join(HOSTS_FILE);
-    let is_served_by_agent = |url: &str| {
+    let is_url_intercepted = |url: &str| {
         let rest = url.split_once("://").map_or(url, |(_, rest)| rest);
         let host = rest
             .split('/')
             .next()
             .and_then(|authority| authority.parse::<HostPort>().ok());
-        // An empty URL stands for the registry itself, which is intercepted.
+        // The URL is empty if the file has no `server`. That means the registry itself, which is
+        // intercepted.
         url.is_empty() || host.is_some_and(|host| is_intercepted(config, &host))
     };
     if let Some(first) = hosts_in_order(&document)
         .first()
         .map(|(url, _)| *url)
-        .filter(|url| !is_served_by_agent(url))
+        .filter(|url| !is_url_intercepted(url))
     {
         plan.notes.push(format!(
             "{} makes docker ask {first} first for {name}. That host is not in hijack.hosts, so \
@@ -266,7 +271,7 @@ fn trust_agent_ca(
         ));
     }
     let cert_path = cert_path.display().to_string();
-    if is_served_by_agent(
+    if is_url_intercepted(
         document
             .get("server")
             .and_then(Item::as_str)
@@ -277,7 +282,7 @@ fn trust_agent_ca(
     let entries = document.get_mut("host").and_then(Item::as_table_mut);
     for (url, entry) in entries.into_iter().flat_map(Table::iter_mut) {
         if let Some(entry) = entry.as_table_mut()
-            && is_served_by_agent(url.get())
+            && is_url_intercepted(url.get())
         {
             add_ca(entry, &cert_path);
         }
@@ -353,7 +358,7 @@ fn http_proxy_lines(
 /// Returns a setting of `proxies` in `daemon.json`. It overrides docker's environment.
 fn daemon_json_proxy(daemon_json: &Value, key: &str) -> Option<EnvironmentValue> {
     Some(EnvironmentValue {
-        file: DAEMON.into(),
+        file: DAEMON_JSON.into(),
         value: daemon_json["proxies"][key].as_str()?.to_owned(),
     })
 }
@@ -391,12 +396,12 @@ pub(super) fn likely_causes(setup: &RuntimeSetup<'_>, info: &Value) -> Vec<Likel
 /// Returns `Value::Null` if the file is missing or empty.
 fn read_daemon_json(root: &FsRoot) -> anyhow::Result<Value> {
     let Some(text) = root
-        .read(Path::new(DAEMON))?
+        .read(Path::new(DAEMON_JSON))?
         .filter(|text| !text.trim().is_empty())
     else {
         return Ok(Value::Null);
     };
-    serde_json::from_str(&text).with_context(|| format!("{DAEMON} is not JSON"))
+    serde_json::from_str(&text).with_context(|| format!("{DAEMON_JSON} is not JSON"))
 }
 
 /// Returns the instruction to restart docker, with its effect on running containers.
@@ -407,7 +412,7 @@ pub(super) fn restart_step(root: &FsRoot) -> String {
     }
     format!(
         "{step} (this STOPS EVERY CONTAINER on this host, unless you first put \"live-restore\": \
-         true into {DAEMON} and run `systemctl reload docker`)"
+         true into {DAEMON_JSON} and run `systemctl reload docker`)"
     )
 }
 

@@ -32,6 +32,7 @@ fn describe(error: &anyhow::Error) -> String {
         return format!("{error:#}");
     };
     let keys = problems.list().iter().map(|problem| &problem.key);
+    // A problem that concerns no single key has an empty `key`.
     let keys = Vec::from_iter(keys.filter(|key| !key.is_empty()));
     if keys.is_empty() {
         "the configuration cannot be used".to_owned()
@@ -50,7 +51,9 @@ mod tests {
     #[test]
     fn an_invalid_value_is_not_quoted() {
         let text = "admin: {token_file: the-token-itself}";
-        let problems = Config::parse("", text, std::iter::empty()).unwrap_err();
+        let file_name = "";
+        let environment = std::iter::empty();
+        let problems = Config::parse(file_name, text, environment).unwrap_err();
         assert_eq!(
             describe(&problems.into()),
             "the configuration is invalid at admin.token_file"

@@ -7,9 +7,9 @@ use darter_upstream::UpstreamError;
 /// The reason that a pull has failed. Most variants also say what the caller should do then.
 /// Verified pieces stay in the cache and a retry resumes from them, except after `Poisoned`.
 ///
-/// After a hot restart, the retired agent reads the rest of its transfers from its successor, which
-/// sends this error as JSON. The two may be of different releases. So the serialised names must
-/// stay as they are.
+/// After a hot restart, the retired agent reads the rest of its transfers from its successor. If
+/// such a read fails, the successor sends this error as JSON. The two agents may be of different
+/// releases. So the serialised names must stay as they are.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, serde::Serialize, serde::Deserialize)]
 pub enum PullError {
     /// The swarm cannot handle the blob, for example because it is empty or has too many pieces.
@@ -20,7 +20,7 @@ pub enum PullError {
         /// Why the blob is unsuitable.
         reason: String,
     },
-    /// The upstream has replaced the content. Forward the request to it.
+    /// The upstream has replaced the content. Forward the request to the upstream.
     #[error("the swarm cannot handle the blob: {reason}")]
     #[serde(rename = "Replaced")]
     ContentReplaced {

@@ -74,7 +74,8 @@ impl OutagePreparation {
     async fn get(&self, item: HubItem, queries: &[&str]) -> Option<SavedResponse> {
         let hub_facts = &self.hub_facts;
         for query in queries {
-            // Reading the document leaves a copy in this node's cache, beside the model's files.
+            // The document's bytes are read and discarded, because that leaves a copy in this
+            // node's cache, beside the model's files.
             if let Some(saved) = hub_facts
                 .saved_commit_response(item.subject(query, &self.commit))
                 .await

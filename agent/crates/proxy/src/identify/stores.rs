@@ -16,7 +16,8 @@ use crate::outcome::Refusal;
 pub struct S3Stores {
     /// The store for clients that use the agent's own address as their S3 endpoint.
     pub default: Option<Server>,
-    /// The stores for clients that use the agent as a proxy. The agent reaches them with TLS.
+    /// The stores for clients that use the agent as a proxy. The agent connects to these stores
+    /// with TLS.
     pub hosts: Vec<HostPattern>,
     /// The host names of the agent that a client may send in a signed `Host` header, apart from
     /// `localhost` and IP addresses.
@@ -25,8 +26,8 @@ pub struct S3Stores {
 
 impl S3Stores {
     /// Returns the configured store that the URL of a proxied request refers to. A client uses an
-    /// `http` URL even for a store with TLS, because the agent could not read requests inside a
-    /// tunnel.
+    /// `http` URL even for a store with TLS, because for an `https` URL it would open a `CONNECT`
+    /// tunnel, in which the agent could not read its requests.
     ///
     /// A signed `http` request for AWS is refused if its host is not in `hosts`, unless `hosts` is
     /// empty.
@@ -68,8 +69,9 @@ impl S3Stores {
             .any(|pattern| server.matches(pattern));
         let is_listener_host = server.host().parse() == Ok(listener_address.ip().to_canonical())
             || inbound.is_loopback_client && server.host() == "localhost";
-        // On the listener `endpoints.listen`, a name in `agent_host_names` counts with any port,
-        // because a Service may have another port than the listener behind it.
+        // On the listener of the setting `endpoints.listen`, where `endpoints_only` is true, a name
+        // in `agent_host_names` counts with any port, because a Service may have another port than
+        // the listener behind it.
         (is_listener_host || is_listed) && server.port() == listener_address.port()
             || is_listed && inbound.endpoints_only
     }

@@ -14,7 +14,8 @@ use super::probe::{ProbeRole, ProbeTarget};
 const SAVED_LIST_TTL: Duration = Duration::from_secs(60);
 
 /// An upstream's server and probe URL, whether it is a token service, and the start of its outage.
-/// It is a tuple because other releases read this JSON.
+/// It must stay a tuple in this order, because the successor may be of another release, which
+/// expects this JSON array.
 type SavedOutage = (String, String, bool, WallTime);
 
 /// Saves the upstreams that are down, each with the start of its outage.
@@ -62,9 +63,9 @@ pub(super) fn load_outages(facts: &FactStore) -> Vec<(ProbeTarget, WallTime)> {
     entries.into_iter().filter_map(from_saved).collect()
 }
 
-/// Returns the key of the fact with the outages. A fact's `Scope` normally names its upstream, so
-/// the empty one collides with no other fact. In the subject's text, "sources" means upstreams.
-/// Other releases read that text, so it must not change.
+/// Returns the key of the fact with the outages. A fact's `Scope` normally names its upstream. This
+/// fact concerns no single upstream, so its scope has an empty server. In the subject's text,
+/// "sources" means upstreams. Other releases read that text, so it must not change.
 fn fact_key() -> (Scope, Subject) {
     let scope = Scope::for_server("");
     (scope, Subject::Document("sources down".to_owned()))

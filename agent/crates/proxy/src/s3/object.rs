@@ -1,9 +1,11 @@
 //! One version of an object as its S3 store has described it, and the tasks for its bytes. A
-//! *signer* is the access key in a request's signature.
+//! *signer* is the `Credential` in a request's signature: an access key's ID with a date, region
+//! and service.
 //!
-//! If a signature covers `Range`, the agent cannot change the request to ask for less. It sends the
-//! client's request to the store with the object's ETag in `If-None-Match`. A 304 then shows,
-//! without any content, that the client may read that version.
+//! The agent normally checks a client's access by repeating its request for only the first byte.
+//! That is impossible if the signature covers `Range`. The agent then sends the client's request to
+//! the store with the object's ETag in `If-None-Match`. A 304 shows, without any content, that the
+//! client may read that version.
 
 use std::num::NonZeroUsize;
 use std::ops::Range;
@@ -36,8 +38,8 @@ const ENCRYPTION_HEADER: HeaderName = HeaderName::from_static("x-amz-server-side
 /// The headers that carry the session token of temporary credentials.
 const SESSION_TOKEN_HEADERS: [&str; 2] = ["x-amz-security-token", BUCKET_SESSION_HEADER];
 
-/// These headers are left out of an object's description. They depend on the range, or the store
-/// sends them only to a signer with an additional permission.
+/// Headers whose names start with these prefixes are left out of an object's description. They
+/// depend on the range, or the store sends them only to a signer with an additional permission.
 const UNSHARED_HEADER_PREFIXES: [&str; 4] = [
     "content-md5",
     "x-amz-checksum-",
@@ -52,8 +54,8 @@ pub(super) const OBJECTS_MAX: NonZeroUsize = NonZeroUsize::new(4096).unwrap();
 pub(super) const LIFETIME: Duration = Duration::from_secs(15 * 60);
 
 /// How long a description is used if its object is encrypted with a key of AWS's Key Management
-/// Service (KMS). Only a response with content shows that the signer may use the key, and a 304
-/// does not.
+/// Service (KMS). A 304 does not show that the signer may still use the key. So the description
+/// expires soon, and the agent then needs a response with content again.
 const KMS_LIFETIME: Duration = Duration::from_secs(60);
 
 /// The *description* of one version of an object that the swarm may share. Members exchange it in
@@ -109,8 +111,9 @@ impl ObjectVersion {
     }
 
     /// Returns whether other members may use this description. They have no use for the description
-    /// of a small object, which the swarm does not serve. Each node must see for itself that the
-    /// signer may use a KMS key.
+    /// of a small object, which the swarm does not serve. The description of an object with a KMS
+    /// key is not shared either, because each node must see for itself that the signer may use that
+    /// key.
     pub(super) fn may_be_shared_with_members(&self) -> bool {
         self.length >= SWARM_FILE_BYTES_MIN && !self.needs_kms()
     }
@@ -153,8 +156,8 @@ impl ObjectVersion {
 /// The objects that their stores have recently described to each signer.
 ///
 /// A 304 alone is not enough to serve an object, because it lacks the length and most other
-/// headers. It also counts as a grant only after a successful response to the same signer, because
-/// some stores check `If-None-Match` before they check permissions.
+/// headers. Besides, a 304 counts as a grant only after a successful response to the same signer,
+/// because some stores check `If-None-Match` before they check permissions.
 pub(super) struct KnownObjects {
     without_kms: Expiring<blake3::Hash, ObjectVersion>,
     with_kms: Expiring<blake3::Hash, ObjectVersion>,
@@ -197,8 +200,8 @@ impl KnownObjects {
 }
 
 /// Returns an ID for all versions of an object, as one signer requests it. No task with this ID is
-/// pulled. Members exchange the object's description under it. It also names the record of an
-/// aborted response, which keeps a client from resuming in another version (see `VersionGuard`).
+/// pulled. Members exchange the object's description under it. `VersionGuard` also records aborted
+/// downloads under it, to keep a client from resuming one with the bytes of another version.
 pub(super) fn versionless_id(request: &UpstreamRequest, signer: &str) -> TaskId {
     TaskId::file(*key(request, signer).as_bytes())
 }
@@ -218,7 +221,7 @@ fn key(request: &UpstreamRequest, signer: &str) -> blake3::Hash {
     let mut key = hasher_with_url("darter: an S3 object for one signer", &request.url);
     add(&mut key, Some(signer));
     // Query parameters count, because they may select a version or override a response header.
-    // `x-id` only names the operation.
+    // `x-id` is left out, because it only names the operation, such as `GetObject`.
     let parameters = request.url.query().unwrap_or_default().split('&');
     let parameters: Vec<_> = parameters
         .filter(|parameter| !parameter.starts_with("x-id="))

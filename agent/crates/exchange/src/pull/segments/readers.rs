@@ -12,8 +12,8 @@ use tokio_util::task::AbortOnDropHandle;
 
 use crate::pull::error::PullError;
 
-/// The number of recently stored segments for which this node stays registered as a holder with
-/// their homes, because peers may still be fetching them from this node.
+/// The number of recently stored segments that this node remembers. It stays registered as a holder
+/// with each such segment's home, because peers may still be fetching the segment.
 const RECENT_SEGMENTS_MAX: usize = 32;
 
 /// The files that this node is reading for itself and its peers.
@@ -26,8 +26,8 @@ pub(crate) struct UpstreamReads {
     pub(super) recent_segments: Mutex<VecDeque<(TaskId, Option<NodeId>)>>,
 }
 
-/// Segments that this node's clients have not received yet, by their offset in the file. These
-/// references keep them from being evicted.
+/// Segments that this node's clients have not received yet, by their offset in the file. A segment
+/// is not evicted while this map has a reference to its `Blob`.
 pub(super) type UndeliveredSegments = Mutex<BTreeMap<u64, Arc<Blob>>>;
 
 /// The read of one file from its upstream. It continues as long as one of its clients is connected.
@@ -72,7 +72,7 @@ impl UpstreamRead {
         };
         match stored_up_to.wait_for(is_decided).await {
             Ok(progress) => progress.clone().map(|_| true),
-            // The file has ended before the offset.
+            // The sender is dropped, so the read has ended before `offset`.
             Err(_) => Ok(false),
         }
     }
@@ -85,7 +85,7 @@ impl UpstreamReads {
         recent.push_front((segment, None));
     }
 
-    /// Returns the read in progress for `task`.
+    /// Returns the read in progress for `task`, which is the task of the whole file.
     pub(super) fn find(&self, task: &TaskId) -> Option<Arc<UpstreamRead>> {
         lock(&self.reading)
             .get(task)?
