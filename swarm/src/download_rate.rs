@@ -5,12 +5,12 @@ use std::time::{Duration, Instant};
 use crate::times;
 use crate::tuning::FAR_FASTER_FACTOR;
 
-/// If all peers together send fewer bytes per second than this (50 Mb/s), they count as slow
-/// however fast the node's link is known to be.
+/// If all peers together send fewer bytes per second than this (50 Mbit/s), they count as slow,
+/// even if the node has never measured a higher rate on its link.
 pub(crate) const SLOW_PEERS_BYTES_PER_SECOND: u64 = 50_000_000 / 8;
 
-/// The length of a *window*, which is the period over which one rate is measured. A window ends
-/// sooner if the node is not waiting for peers. `times::GONE` is used only for its length.
+/// The length of a *window*, which is the period over which one rate is measured. While the node is
+/// not waiting for peers, each poll ends a window. `times::GONE` is used only for its length.
 const WINDOW: Duration = times::GONE;
 
 /// The measurements of one node. Rates are in bytes per second.
@@ -27,8 +27,8 @@ pub(crate) struct DownloadRate {
     /// The highest rate of any window, from peers and upstreams together. The node's link carries
     /// at least this much.
     best_rate: u64,
-    /// The upper bound on the peers' rate when they were last slow in two consecutive windows, and
-    /// the time of that finding.
+    /// An upper bound on the peers' rate, and the time at which it was measured. It is set whenever
+    /// the peers have been slow in two consecutive windows.
     last_slow_rate: Option<(u64, Instant)>,
 }
 
@@ -101,14 +101,19 @@ mod tests {
         let mut now = Instant::now();
         let mut download_rate = DownloadRate::new(now);
         // The rows are consecutive phases of one download. The first two columns are in MB/s. With
-        // no bytes in flight, the node is not waiting for peers.
+        // no bytes in flight, the node is not waiting for peers. `is_slow` is the result at the end
+        // of the phase.
         for (peers_mb, upstreams_mb, in_flight_bytes, seconds, is_slow) in [
+            // A low rate counts only after two whole windows of waiting for peers.
             (1, 0, 0, 9, false),
             (1, 0, 1, 3, false),
             (1, 0, 1, 2, true),
+            // The finding expires after ten seconds.
             (0, 0, 0, 5, true),
             (0, 0, 0, 6, false),
+            // This rate is above the fixed minimum.
             (12, 0, 1, 9, false),
+            // Once the link has carried 900 MB/s, less than a third of that is slow.
             (0, 900, 0, 1, false),
             (120, 0, 1, 5, true),
             (400, 0, 1, 4, false),

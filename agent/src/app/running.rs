@@ -1,6 +1,7 @@
 //! A running agent: how it serves, hands over to a successor, and stops. A retired agent reaches
 //! the current agent through the *back channel*, a socket pair. Each successor gets that channel
-//! and the listening sockets in its `Inheritance`.
+//! and the listening sockets in its `Inheritance`. A *transfer* is a client's running request or
+//! tunnel.
 //!
 //! | tokio task | owner |
 //! |---|---|
@@ -54,7 +55,7 @@ const DISCONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 /// The time allowed for uploads to end, after the clients have disconnected.
 pub(super) const UPLOAD_DRAIN: Duration = Duration::from_secs(2);
 
-/// The limit for the whole shutdown, if `drain` is at its minimum. That key of the configuration
+/// The limit for the whole shutdown, if the configuration key `drain` is at its minimum. That key
 /// says how long a stopping agent waits for its clients. The systemd units and the manual rely on
 /// this limit.
 pub(super) const STOP_MAX_WITH_SHORTEST_DRAIN: Duration = Duration::from_secs(10);
@@ -105,7 +106,7 @@ pub(super) struct AgentSetup {
     pub(super) config: Arc<Config>,
     /// Whether the agent only forwards requests, because it could not start with its configuration.
     pub(super) is_pass_through_mode: bool,
-    /// The failed reloads and hot restarts, which the health checks report.
+    /// The failed starts, reloads and hot restarts, which the health checks report.
     pub(super) degradations: Degradations,
     /// The retired agents in this process that still have clients.
     pub(super) retired_agents: TaskTracker,
@@ -134,7 +135,7 @@ impl AgentSetup {
         }
     }
 
-    /// Switches to the configuration that has a changed file's entries of `hold`.
+    /// Applies a configuration file in which the section `hold` has changed.
     pub(super) fn adopt_hold_entries(&mut self, file: ChangedFile) {
         self.config = file.config.into();
         self.hold_hash = Some(file.hash);
@@ -185,16 +186,17 @@ pub(super) struct Backend {
 /// The agent's background tokio tasks and their cancellation tokens.
 #[derive(Default)]
 pub(super) struct AgentTasks {
-    /// Stops the tasks that accept work from clients.
+    /// Stops the tokio tasks that accept work from clients.
     pub(super) stop_clients: CancellationToken,
     pub(super) client_tasks: TaskTracker,
-    /// Stops the tasks that serve peers, and the housekeeping.
+    /// Stops the tokio tasks that serve peers, and all other background work. It is cancelled after
+    /// `stop_clients`.
     pub(super) stop_peers: CancellationToken,
     pub(super) peer_tasks: TaskTracker,
 }
 
 impl AgentTasks {
-    /// Spawns a cancel-safe task that runs until the agent stops serving peers.
+    /// Spawns a cancel-safe tokio task that runs until the agent stops serving peers.
     pub(super) fn spawn_until_stop_peers(&self, task: impl Future<Output = ()> + Send + 'static) {
         self.peer_tasks
             .spawn(self.stop_peers.clone().run_until_cancelled_owned(task));
@@ -205,9 +207,9 @@ impl AgentTasks {
         self.client_tasks.close();
     }
 
-    /// Waits until the clients' connections have closed, or carry no transfer any more. The check
-    /// for transfers begins after `REQUEST_GAP_MAX`, the longest gap between two requests of an
-    /// image's pull or push.
+    /// Waits until the clients' connections have closed, or carry no transfer any more. A client
+    /// may be between two requests of an image's pull or push, so the check for transfers begins
+    /// only after the longest such gap, `REQUEST_GAP_MAX`.
     async fn wait_for_clients(&self, proxy: &Proxy) {
         let idle = async {
             sleep(REQUEST_GAP_MAX).await;
@@ -309,10 +311,10 @@ impl RunningAgent {
 
     /// Returns a new handle to an inherited listener.
     fn listener(&self, index: usize) -> Option<TcpListener> {
-        let (listen, socket) = self.inheritance.listeners.get(index)?;
+        let (listener_info, socket) = self.inheritance.listeners.get(index)?;
         let listener = socket.try_clone().and_then(TcpListener::from_std);
         listener
-            .inspect_err(|error| tracing::error!(%error, "cannot serve {}", listen.address))
+            .inspect_err(|error| tracing::error!(%error, "cannot serve {}", listener_info.address))
             .ok()
     }
 
@@ -384,7 +386,7 @@ impl RunningAgent {
                 .clone()
                 .run_until_cancelled_owned(sleep(BACKLOG_TIME_MAX));
             self.backend.tasks.client_tasks.spawn(async move {
-                // The result is `None` if `start` has finished in time.
+                // `backlog_timeout` yields `None` if `start` has finished in time.
                 if backlog_timeout.await.is_some() {
                     serve.await;
                 }
@@ -398,8 +400,10 @@ impl RunningAgent {
             // A busy client may be about to send its next request. The wait lets that request still
             // use the peers.
             let stop_at = Instant::now() + REQUEST_GAP_MAX;
+            // The runs try to end by then between two pieces, so that no piece is left half read.
             backend.pulls.running.announce_stop(stop_at.into_std());
             sleep_until(stop_at).await;
+            // This tells the successor which upstreams are down.
             self.proxy.save_outages();
             // From here on, this agent sends new facts to the successor, and reads the rest of each
             // running response from the successor's cache.
@@ -437,8 +441,8 @@ impl RunningAgent {
                 }
             }
         };
-        // `keep_successor_waiting` never returns. While it runs, the current agent, if told to
-        // stop, first waits for this retired agent's transfers.
+        // `keep_successor_waiting` never returns. It keeps the current agent from stopping before
+        // this retired agent has finished its transfers.
         tokio::select! {
             () = finished => {}
             () = back_channel_sender.keep_successor_waiting(&self.proxy.transfers) => {}
@@ -452,7 +456,8 @@ impl RunningAgent {
     /// It first waits for the running image pulls and pushes (*jobs*), and then for a moment
     /// without any transfer. If systemd owns all client listeners (socket activation), the first
     /// wait is skipped, because the remaining requests of a pull can wait in those listeners'
-    /// backlogs for the next agent.
+    /// backlogs for the next agent. The first wait also ends when the drain's last phase begins
+    /// (see `FINAL_PHASE_MAX`).
     pub(super) fn wait_for_drain(&self, deadline: Instant) -> impl Future<Output = ()> + use<> {
         let transfers = self.proxy.transfers.clone();
         let can_clients_queue =

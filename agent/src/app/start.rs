@@ -107,7 +107,8 @@ pub(super) async fn start(
     };
     let admin = backend.admin(setup, &proxy, member_names);
     if let Some(reports) = &admin.member_reports {
-        // During an outage, requests then wait for the members that are in a hot restart.
+        // During an outage, requests wait for any member that is in a hot restart, because it may
+        // be the only one with the facts or the bytes for a stale response.
         proxy.enable_waiting_for_successors(reports.clone());
     }
     backend.serve_peers(peer_requests, admin.clone());
@@ -118,6 +119,7 @@ pub(super) async fn start(
         backend.start_holding(setup, &admin);
     }
     backend.start_maintenance(config, admin.readiness.clone());
+    // The history has this node's byte counts and recent pulls, which its next agent takes over.
     let stop = backend.tasks.stop_peers.clone();
     let save_history = admin
         .clone()
@@ -202,8 +204,8 @@ async fn start_backend(
     });
     // If other nodes store a layer, this node's cache may drop it instead of writing it to disk. A
     // seed drops none, because it exists to store blobs for the others. Nor does a node that has
-    // shared repositories, or repositories with a `keep` setting, because their images are
-    // available only if one node has all of an image's layers.
+    // shared repositories, or repositories with a `keep` setting, because an image of such a
+    // repository is available only if a single node has all its layers.
     if config.node.role == Role::Node && !config.repositories.has_shared_or_kept() {
         pulls.enable_dropping_redundant_layers();
     }
@@ -285,6 +287,7 @@ async fn join(
     zone_name: &Arc<OnceLock<String>>,
 ) -> anyhow::Result<Option<(PeerNetwork, Discovery)>> {
     if config.secrets.is_empty() {
+        // This node is the only member.
         metrics.members.set(1);
         return Ok(None);
     }
@@ -296,8 +299,8 @@ async fn join(
         metrics.clone(),
     )
     .context("peer.listen")?;
-    // Gossip carries a zone as a number. Its lookup goes on in the background if it exceeds its
-    // timeout.
+    // Gossip carries a zone as a number. The lookup of this node's zone may have to ask Kubernetes.
+    // If it times out, it goes on in the background.
     let mut zone_lookup = Box::pin(zone::look_up_number(config, zone_name.clone()));
     let known_zone = tokio::time::timeout(zone::LOOKUP_TIMEOUT, &mut zone_lookup)
         .await
@@ -308,13 +311,13 @@ async fn join(
         SocketAddr::new(config.node.advertise, config.gossip.listen.port()),
         config.gossip.listen,
     ];
-    let sources = config
+    let discovery_sources = config
         .discovery
         .iter()
         .cloned()
         .chain(known_members::load(&config.cache.dir))
         .collect();
-    let discovery = Discovery::start(sources, own_addresses);
+    let discovery = Discovery::start(discovery_sources, own_addresses);
     let settings = GossipSettings {
         listen: config.gossip.listen,
         advertise: config.node.advertise,
@@ -373,10 +376,10 @@ impl Backend {
         sealing_key: [u8; 32],
     ) -> anyhow::Result<Proxy> {
         let mut settings = proxy_settings::proxy(config)?;
-        // The drain timeout is how long a stop waits for clients' transfers. The proxy's is made
-        // longer than the agent's, so that the agent stops the pulls, which ends their responses,
-        // before the proxy closes any connection. The added time is the most that a stop may take
-        // apart from its drain.
+        // The drain timeout is how long a stop waits for clients' transfers. When the agent's drain
+        // timeout ends, the agent stops the pulls, which ends their responses. The proxy must not
+        // close any connection before that, so its own drain timeout is made longer. The added time
+        // is the most that a stop may take apart from its drain.
         settings.drain_timeout += STOP_MAX_WITH_SHORTEST_DRAIN - DRAIN_MIN;
         settings.sealed_url_key = blake3::derive_key("darter ticket v1", &sealing_key);
         if config.secrets.is_empty() {
@@ -470,12 +473,14 @@ impl Backend {
             name: config.node.name.clone(),
             certificates: crate::admin::Certificates::new(config, &self.metrics),
             access: wiring::admin_access(config),
+            // These limit the number of browsers that have the agent's web page open.
             open_page_permits: OpenPagePermits::default(),
             stop_clients: stop_clients.clone(),
             cluster: config.node.cluster.clone(),
             proxy_address: config.proxy.listen,
             proxy: proxy.clone(),
             readiness,
+            // `make_room` sets this to get this pod replaced.
             is_yielding_to_new_pod: AtomicBool::new(false),
             predecessor_history: History::load(&config.cache.dir).into(),
             degradations: setup.degradations.clone(),
@@ -520,7 +525,8 @@ impl Backend {
 
     /// Downloads and maintains the entries of `hold`, until the agent stops accepting clients.
     fn start_holding(&self, setup: &AgentSetup, admin: &AdminState) {
-        // A list from a ConfigMap may already have a newer version.
+        // If the list of entries comes from a ConfigMap, this agent's version of it may be out of
+        // date. `hold::run` then deletes no unlisted entry until the ConfigMap has been read again.
         let is_list_from_config_map = setup.pod.pod_config_map.is_some();
         let holding = Box::pin(hold::run(
             &setup.config,
@@ -536,8 +542,9 @@ impl Backend {
             .spawn_until_stop_peers(async move { _ = stop.run_until_cancelled(holding).await });
     }
 
-    /// Starts the tokio tasks that maintain the cache and the state that this node gossips or
-    /// saves. Also sets `readiness`, at once or when the agent has joined the cluster.
+    /// Starts the background tokio tasks, which maintain the cache and keep what this node gossips
+    /// or saves up to date. Also sets `readiness`, at once or when the agent has joined the
+    /// cluster.
     fn start_maintenance(&self, config: &Config, readiness: Readiness) {
         let store = self.store.clone();
         let pulls = self.pulls.clone();
@@ -592,8 +599,8 @@ impl Backend {
 }
 
 /// Marks the agent as ready once discovery has had its first answers and the agent has joined the
-/// cluster, or these waits have timed out. Then removes the startup taint, and starts to report
-/// blobs to their homes.
+/// cluster, or these waits have timed out. Then removes the startup taint, and starts to tell the
+/// homes of this node's blobs that this node has them.
 async fn become_ready(
     readiness: Readiness,
     mut is_first_discovery_over: watch::Receiver<bool>,

@@ -19,8 +19,8 @@ const DIRECT_PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 /// The number of members that are asked to probe indirectly. With the LAN default of 3, 10 % loss
 /// already causes false deaths.
 const INDIRECT_PROBES: NonZeroUsize = NonZeroUsize::new(5).unwrap();
-/// How many times each member retransmits an update. This is enough for every update to survive 20
-/// % loss.
+/// How many times each member retransmits an update. This is enough for every update to spread at a
+/// packet loss of 20 %.
 const TRANSMISSIONS_MAX: NonZeroU8 = NonZeroU8::new(14).unwrap();
 /// Time to refute a suspicion: 25 gossip rounds.
 const SUSPICION_TIMEOUT: Duration = Duration::from_secs(5);
@@ -58,12 +58,13 @@ pub(super) fn config() -> Config {
         remove_down_after: Some(DOWN_RETENTION),
         max_packet_size: PACKET_BYTES_MAX,
         // Partitions never heal without this, because neither side would learn that the other
-        // considers it dead. foca would also notify a member that has refuted its suspicion, and so
-        // make it rejoin needlessly. `Membership::is_refuted` prevents that.
+        // considers it dead. With this setting, foca would also tell a suspected member that it is
+        // dead after the member has refuted the suspicion, and so make it rejoin needlessly.
+        // `Membership::is_refuted` prevents that.
         notify_down_members: true,
-        // The module `compare` replaces periodic announcements. There two members compare their
-        // lists of members. That finds the actual differences, whereas the reply to an announcement
-        // has 28 random members.
+        // Instead of periodic announcements, two members compare their lists of members (see the
+        // module `compare`). That finds the actual differences, whereas the reply to an
+        // announcement lists only 28 random members.
         periodic_announce: None,
         periodic_announce_to_down_members: Some(ANNOUNCE_TO_DOWN),
         periodic_gossip: Some(GOSSIP),

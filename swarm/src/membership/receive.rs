@@ -1,5 +1,6 @@
-//! Handles received datagrams: SWIM messages for the foca crate, and comparisons of two members'
-//! lists of members (`compare`).
+//! Handles received datagrams: messages for foca, the crate that implements the SWIM membership
+//! protocol, and messages with which two members compare their lists of members (see the module
+//! `compare`).
 
 use std::net::SocketAddr;
 use std::time::Instant;
@@ -14,8 +15,9 @@ use super::paths::{self, AddressFamilies};
 use super::seal::{DropReason, OpenOutcome};
 use super::{COMPARISON_PROTOCOL_BYTE, Membership, SWIM_PROTOCOL_BYTE};
 
-/// Once this many of darter's events about tasks wait to be gossiped, this member stops forwarding
-/// the events of other members.
+/// Besides changes of membership, foca gossips darter's own *events*, such as the announcement that
+/// a member has a task. Once this many events wait to be gossiped, this member counts as
+/// *congested*, and stops forwarding the events of other members.
 const RELAY_BACKLOG_MAX: usize = 512;
 /// The bytes that a `Comparison::Members` needs besides its list: the variant's tag and the list's
 /// length.
@@ -67,8 +69,8 @@ impl Membership {
                 }
                 result
             }
-            OpenOutcome::Reply(datagram) => {
-                self.datagrams.queue_sealed(transport, from, datagram);
+            OpenOutcome::Reply(reply) => {
+                self.datagrams.queue_sealed(transport, from, reply);
                 Ok(())
             }
             OpenOutcome::QueuedUntilSenderProven => Ok(()),
@@ -109,8 +111,9 @@ impl Membership {
         if fallback.last_datagram_came_over_udp() {
             self.paths.record_source(sender, from);
         }
-        // This node may lack IPv4 or IPv6. foca must not learn of members that it therefore cannot
-        // reach, because it would probe them and then declare them dead.
+        // This node may lack IPv4 or IPv6, and then cannot reach the members that use only that
+        // family. foca must not learn of them, because it would probe them and then declare them
+        // dead.
         let reachable = |member: &SwimIdentity| self.paths.can_reach(foca::Identity::addr(member));
         if !reachable(&header.src) {
             return Some(());
@@ -121,12 +124,12 @@ impl Membership {
             Some(paths::retain_members(plaintext, reachable).ok()?)
         };
         let plaintext = filtered.as_deref().unwrap_or(plaintext);
-        // If the sender's address is known with a higher epoch, the sender must learn that epoch
-        // before foca notifies it of its death. Otherwise the sender would rejoin without knowing
-        // which epoch it must exceed.
+        // This member may know another member with a higher epoch at the sender's address. foca may
+        // then tell the sender that it is considered dead, which makes the sender rejoin with a new
+        // epoch. The sender must first learn the epoch that it has to exceed.
         self.send_epoch(from, &header.src);
-        // Only announcements, which are SWIM's requests to join, are readdressed. They have nothing
-        // after their header.
+        // An announcement, which is SWIM's request to join, may need its destination corrected. It
+        // consists only of a header, so a message with further bytes is not an announcement.
         let readdressed = if after_header.is_empty() {
             self.readdress_announcement(header)
         } else {
@@ -199,10 +202,11 @@ impl Membership {
             .collect()
     }
 
-    /// Makes this member the destination of an announcement whose destination is only an address,
-    /// and returns the encoded result. A newcomer may know this member by another address than the
-    /// advertised one, such as a service's address or one of the other address family, and foca 2.0
-    /// would ignore such an announcement (`Foca::accept_payload`).
+    /// If `header` is that of an announcement whose destination is only an address, and not a
+    /// member's identity, returns the encoded announcement with this member as its destination. A
+    /// newcomer may know this member by another address than the advertised one, such as a
+    /// service's address or one of the other address family, and foca 2.0 would ignore such an
+    /// announcement (`Foca::accept_payload`).
     fn readdress_announcement(&self, mut header: Header<SwimIdentity>) -> Option<Vec<u8>> {
         if header.message != Message::Announce || !header.dst.is_address_only() {
             return None;
@@ -215,8 +219,8 @@ impl Membership {
 
     /// If another member with a higher epoch is known at the address of `sender`, sends that
     /// member's entry, so that `sender` learns which epoch to exceed. Until then, foca 2.0 takes
-    /// `sender` for an earlier process and ignores it. That is wrong if the sender's clock was set
-    /// back, since epochs come from the clock.
+    /// `sender` for an earlier process and ignores it. But epochs come from the clock, so `sender`
+    /// may in fact be the later process, on a node whose clock was set back.
     fn send_epoch(&mut self, to: SocketAddr, sender: &SwimIdentity) {
         let at_address = |known: &&foca::Member<SwimIdentity>| {
             foca::Identity::addr(known.id()) == foca::Identity::addr(sender)

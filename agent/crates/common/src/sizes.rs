@@ -25,22 +25,25 @@ pub struct Sizes {
     /// `exchange::pull::segments`.
     pub first_segment_bytes: u64,
     /// A range that extends to the end of a blob and is longer than this counts as a resumed
-    /// download. A shorter one may be a read of an archive's table of contents, which is also at
-    /// the end. The value has a second use: a range of up to this length, wherever it lies, may be
-    /// read from an excerpt that a member already has, even if the blob's own pieces would be cheap
-    /// to fetch.
+    /// download, which is refused if the client may have received wrong bytes earlier. A shorter
+    /// range may be a read of an archive's table of contents, which is also at the end.
+    ///
+    /// The value has a second use. An excerpt is normally used only if fetching the blob's own,
+    /// larger pieces would waste too many bytes. But if a member already has the excerpt, a range
+    /// of up to this length may be read from it in any case, wherever the range lies.
     pub short_tail_bytes_max: u64,
     /// The longest range that is read from an excerpt: a second task with a blob's bytes in small
     /// pieces. An excerpt's pull fetches several ranges with one request.
     pub excerpt_range_bytes_max: u64,
     /// The number of bytes at the end of a download that are withheld until the download has been
-    /// verified. They include the footer of a zip or Parquet file. A client whose download is
-    /// aborted as corrupt thus resumes before the footer, and can be told from a client that only
-    /// reads the footer. A download of all of a single task has its last piece withheld instead.
+    /// verified. They include the footer of a zip or Parquet file. If a download is aborted as
+    /// corrupt, its client thus resumes at an offset before the footer. The agent can refuse that
+    /// request, and still serve a client that only reads the footer. If a client downloads a whole
+    /// blob that is not split into parts, the last piece is withheld instead.
     pub withheld_bytes: u64,
     /// The smallest blob that goes through the write buffer, the memory in which new blobs wait for
-    /// the disk. Smaller ones cost the disk little, so they are written at once, and every node
-    /// that pulls them stores them.
+    /// the disk. Smaller ones cost the disk little, so they are written at once. Unlike larger
+    /// ones, they are written even if the runtime or enough other nodes have them.
     pub buffered_blob_bytes_min: u64,
     /// The number of registries' access decisions (grants and refusals) that are cached. Beyond it,
     /// the least recently used is evicted, and its registry is asked again.
@@ -48,12 +51,12 @@ pub struct Sizes {
     /// The number of grants for a hub's files that are cached. Beyond it, the least recently used
     /// is evicted.
     pub hub_grants_max: NonZeroUsize,
-    /// The memory for facts. Beyond it, an eighth of them is evicted. Until that has happened, new
-    /// facts are accepted up to twice this limit.
+    /// The memory for facts. Beyond it, facts are evicted until an eighth of it is free. Until
+    /// then, new facts are accepted up to twice this limit.
     pub facts_bytes_max: usize,
-    /// The number of grants that are stored as facts for each repository, so that a flood in one
-    /// repository displaces none of another. Grants for single images are not counted, and are
-    /// evicted together with the repository's grant to the same credentials.
+    /// The number of grants that are stored as facts for each repository, so that a flood of grants
+    /// in one repository displaces no grant of another. Grants for single images are not counted,
+    /// and are evicted together with the repository's grant to the same credentials.
     pub grants_per_repository_max: usize,
     /// The memory in KiB for Argon2id, the slow hash under which credentials are stored. A new
     /// value invalidates the stored hashes.
@@ -88,8 +91,9 @@ impl Sizes {
         length > self.unsplit_file_bytes_max
     }
 
-    /// Returns whether a blob is longer than two parts, so that streaming it in parts needs less
-    /// space than storing it whole.
+    /// Returns whether a blob is longer than two parts. A reader of parts needs space for its
+    /// current part and the next, so streaming such a blob in parts needs less space than storing
+    /// it whole.
     #[must_use]
     pub fn is_longer_than_two_parts(&self, length: u64) -> bool {
         length > 2 * self.part_bytes

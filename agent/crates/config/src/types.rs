@@ -51,8 +51,8 @@ pub struct NodeConfig {
     /// The address that peers use for gossip and pieces. An agent without a secret has no peers,
     /// and may have a placeholder here.
     pub advertise: IpAddr,
-    /// Whether `advertise` was detected rather than configured. If so, the agent prefers the local
-    /// address from which it reaches the bootstrap addresses.
+    /// Whether `advertise` was detected rather than configured. If so, gossip may later replace it
+    /// with the local address from which this node reaches the bootstrap addresses.
     pub is_advertise_detected: bool,
     /// The zone, for preferring nearby peers.
     pub zone: Option<String>,
@@ -63,7 +63,7 @@ pub struct NodeConfig {
     pub kubernetes_node: Option<String>,
     /// The key of a taint to remove from the Kubernetes node once the agent is ready.
     pub startup_taint: Option<String>,
-    /// The name of the agent's own image, as its pod has it.
+    /// The name of the agent's own image, as written in its pod's spec.
     pub agent_image: Option<String>,
     /// The resolv.conf that names the Kubernetes cluster's DNS server. The file may be missing.
     pub cluster_resolv_conf: Option<PathBuf>,
@@ -154,8 +154,8 @@ pub struct CacheConfig {
     pub scrub_interval: Option<Duration>,
     /// The most bytes of new blobs to buffer in memory.
     pub write_buffer_bytes: u64,
-    /// How long the agent waits after the latest piece before it writes new blobs to disk. With
-    /// zero, every blob is written as it arrives.
+    /// How long the cache must have received no piece before the agent writes new blobs to disk.
+    /// With zero, every blob is written as it arrives.
     pub write_delay: Duration,
     /// The container runtime's blob directory, whose blobs the agent serves without a copy.
     pub runtime_blobs_dir: Option<PathBuf>,
@@ -172,7 +172,8 @@ pub struct CredentialProviderPaths {
     pub bin_dir: PathBuf,
 }
 
-/// Section `unpack`: containerd's snapshots of images that containerd has not pulled yet.
+/// Section `unpack`: the snapshots that the agent writes into containerd, for images that
+/// containerd has not pulled yet.
 #[derive(Clone, Copy, Debug)]
 pub struct UnpackConfig {
     /// Whether the agent may write such snapshots. If so, `cache` names containerd's socket and
@@ -201,8 +202,8 @@ pub struct LimitsConfig {
 pub struct RegistryMirror {
     /// The registry, as scheme and authority, for requests that do not name one. A request names
     /// one with the query parameter `ns`, as containerd's do. With `None`, requests that name none
-    /// are refused. The default, Docker Hub, applies only to docker. A value that the operator has
-    /// set applies to all clients.
+    /// are refused. The default, Docker Hub, applies only if the client is docker. A value that the
+    /// operator has set applies to all clients.
     pub remote: Option<http::Uri>,
     /// Whether mirror requests bypass the swarm.
     pub direct: bool,
@@ -333,7 +334,7 @@ pub enum VerifyMode {
     /// Send each piece once it is verified, but the last only after the whole blob has matched its
     /// digest.
     Streaming,
-    /// Send nothing until the whole blob is verified. A file that is shared in parts, and a bypass,
-    /// are streamed all the same.
+    /// Send nothing until the whole blob is verified. This does not apply to a file that is shared
+    /// in parts, or to a bypass, whose bytes are still sent as they arrive.
     BeforeStream,
 }

@@ -24,17 +24,18 @@ pub const DEFAULT_REPOSITORY_GRANT_TTL: Duration = Duration::from_secs(24 * 3600
 pub const MANIFESTS_ONLY_CLASS: &str = "/manifests";
 
 /// The text that a grant for a repository has as its value, if the credentials are a cloud's
-/// short-lived password. Each node gets its own password, so a new node cannot use the grant.
+/// short-lived password. Each node gets its own such password, so the mark tells the forecast that
+/// a new node cannot use the grant.
 pub const SHORT_LIVED_PASSWORD_MARK: &str = "short-lived";
 
 /// The start of the text in [`Subject::possession`]. The text of no other `Subject::Document`
 /// begins with a parenthesis.
-const POSSESSION: &str = "(possession) ";
+const POSSESSION_PREFIX: &str = "(possession) ";
 
 /// The start of the text in [`Subject::Document`] for a hub's listing of files.
-const HUB_LISTING: &str = "tree ";
+const HUB_LISTING_PREFIX: &str = "tree ";
 /// The start of the text in [`Subject::Document`] for a hub's description of a revision.
-const HUB_DESCRIPTION: &str = "revision ";
+const HUB_DESCRIPTION_PREFIX: &str = "revision ";
 
 /// The start of the text in [`Subject::manifest_get`], before the manifest's digest.
 pub(crate) const MANIFEST_GET_PREFIX: &str = "GET ";
@@ -83,11 +84,16 @@ impl Grantee {
     /// The grantees whose grants any client can use.
     pub const ANONYMOUS: [Self; 2] = [Self::NoCredentials, Self::AnonymousToken];
 
-    /// Returns the value to store in a grant for an image. A password has one grantee in the
-    /// server's scope, and a different one in each repository. `self` must be the one in the
-    /// server's scope. The value links the grant to that grantee, so a member can end the grant
-    /// when the server rejects the password, without knowing the password. Returns `None` unless
-    /// `self` is a [`Self::Credentials`].
+    /// Returns the value to store in a grant for an image.
+    ///
+    /// The same password hashes to one grantee in the server's scope, and to a different one in
+    /// each repository. A grant for an image is stored under the repository's grantee, but the
+    /// server's rejection of the password is stored under the server's. So the grant has the
+    /// server's grantee as its value. A member can then find the grants that a rejection ends,
+    /// without knowing the password.
+    ///
+    /// `self` must be the grantee in the server's scope. Returns `None` unless `self` is a
+    /// [`Self::Credentials`].
     #[must_use]
     pub fn as_image_grant_value(self) -> Option<FactValue> {
         match self {
@@ -104,7 +110,8 @@ pub fn credentials_key(secret: &[u8]) -> [u8; 32] {
 }
 
 /// A result of [`credentials_key`], with a time at which some member has started with the secret
-/// that the key is derived from. The time decides which key is the oldest.
+/// that the key is derived from. Members remember the keys of former secrets, and forget the one
+/// with the oldest time first.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UsedCredentialsKey {
     pub(crate) key: [u8; 32],
@@ -190,13 +197,13 @@ impl Subject {
     /// message or a file with a new variant of `Subject`.
     #[must_use]
     pub fn possession(blob: Digest) -> Self {
-        Self::Document(format!("{POSSESSION}{blob}"))
+        Self::Document(format!("{POSSESSION_PREFIX}{blob}"))
     }
 
     /// Returns the blob's digest, if this is the subject of a proof of possession.
     pub(crate) fn possessed_blob(&self) -> Option<Digest> {
         match self {
-            Self::Document(text) => text.strip_prefix(POSSESSION)?.parse().ok(),
+            Self::Document(text) => text.strip_prefix(POSSESSION_PREFIX)?.parse().ok(),
             _ => None,
         }
     }
@@ -205,20 +212,20 @@ impl Subject {
     /// the query string of the request.
     #[must_use]
     pub fn hub_listing(query: &str, revision: &str, path: &str) -> Self {
-        Self::Document(format!("{HUB_LISTING}{query} {revision} {path}"))
+        Self::Document(format!("{HUB_LISTING_PREFIX}{query} {revision} {path}"))
     }
 
     /// Returns the subject of a hub's description of a revision. `query` comes from the query
     /// string of the request.
     #[must_use]
     pub fn hub_description(query: &str, revision: &str) -> Self {
-        Self::Document(format!("{HUB_DESCRIPTION}{query} {revision}"))
+        Self::Document(format!("{HUB_DESCRIPTION_PREFIX}{query} {revision}"))
     }
 
     /// Returns whether this is a hub's listing or description.
     pub(crate) fn is_hub_metadata(&self) -> bool {
         matches!(self, Self::Document(text)
-            if text.starts_with(HUB_LISTING) || text.starts_with(HUB_DESCRIPTION))
+            if text.starts_with(HUB_LISTING_PREFIX) || text.starts_with(HUB_DESCRIPTION_PREFIX))
     }
 
     /// Returns the subject of the registry's response to a GET of a manifest. A registry's
@@ -266,8 +273,8 @@ impl Subject {
         }
     }
 
-    /// Returns whether a fact about this subject is copied to the homes of its scope. The other
-    /// facts never change, or are of no use without the node that has them.
+    /// Returns whether a fact about this subject is copied to the homes of its scope. A fact needs
+    /// no such copy if it never changes, or if it is of no use without the node that has it.
     pub fn is_replicated(&self) -> bool {
         match self {
             Self::TrustedRepositoryName | Self::File(_) => false,
@@ -453,7 +460,8 @@ impl Fact {
 /// subject.
 pub(crate) type Facts = Vec<(Subject, Fact)>;
 
-/// Facts in a message, with the sender's time, by which the receiver corrects for its clock.
+/// Facts in a message, with the sender's time, from which the receiver works out the difference
+/// between their clocks.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct SentFacts {
     sent_at: WallTime,
@@ -478,13 +486,14 @@ impl SentFacts {
         if earliest.since(self.sent_at).max(ahead) <= CLOCK_TOLERANCE {
             return ClockOffset::default();
         }
-        // At most one of `ahead` and `behind` is not zero. Both are measured from `latest`.
+        // `since` never goes below zero, so at least one of `ahead` and `behind` is zero. Both
+        // assume that the facts were sent at `latest`.
         let behind = latest.since(self.sent_at);
         ClockOffset { behind, ahead }
     }
 
-    /// Makes each withdrawal that is in force later, by the time from `sent_at` to `now`. This is
-    /// for a sender whose clock could not be measured, and assumes that its clock is behind. If
+    /// Adds the time from `sent_at` to `now` to the time of each withdrawal that is in force. This
+    /// is for a sender whose clock could not be measured, and assumes that its clock is behind. If
     /// that is wrong, a withdrawal looks too new, which is safe because it can only deny access.
     pub(crate) fn favour_withdrawals(&mut self, now: WallTime) {
         for (_, fact) in &mut self.facts {
@@ -518,8 +527,8 @@ pub(crate) struct ClockOffset {
 pub(crate) enum FactPurpose {
     /// It stores them, and replies with what it knew before.
     Store,
-    /// It stores the rejections of passwords, and of the other facts only those that could override
-    /// a fact which it already has. It replies with what it knew before.
+    /// It stores any rejection of a password. It stores another fact only if that could override a
+    /// fact which it already has. It replies with what it knew before.
     Compare,
     /// It stores them, sends a `Compare` request to all members, and replies with the merged facts.
     Survey,
@@ -591,6 +600,7 @@ mod tests {
     #[test]
     fn a_wrong_clock_makes_no_fact_newer_or_older() {
         // The first two times are seconds on the sender's clock, and the third on the receiver's.
+        // In the last case, the clocks agree, but the fact lies in the future and so is clamped.
         let receiver_now = at(1000);
         for (sent_at, confirmed_at, expected_confirmed_at) in
             [(5000, 4990, 990), (100, 90, 990), (1000, 9000, 999)]

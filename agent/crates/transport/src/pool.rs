@@ -43,9 +43,9 @@ const WAITERS_PER_DIAL_MAX: usize = 1024;
 /// Limit on the connections per peer: two if both sides dial at once, and two more while dead
 /// connections are still undetected. Further ones are closed.
 const CONNECTIONS_PER_PEER_MAX: usize = 4;
-/// How many times per idle timeout the pool looks for idle connections to close. An idle connection
-/// is not reused once less than the interval between two such sweeps is left of its timeout,
-/// because the peer may be closing it.
+/// How many times per idle timeout the pool looks for idle connections to close. Each such look is
+/// a *sweep*. An idle connection whose timeout ends within one interval between sweeps is not
+/// reused, because the peer may be closing it.
 const SWEEPS_PER_TIMEOUT: u32 = 12;
 /// How long a closing transport waits for its peers to be notified.
 pub const TRANSPORT_CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -74,8 +74,8 @@ pub(super) struct QuicPool {
     /// A second endpoint, whose datagrams travel through *tunnels*: TCP connections that replace
     /// UDP where the network drops it. `None` if TCP is disabled.
     tunnelled: Option<TunnelledEndpoint>,
-    /// Whether the last successful dial, to any peer, connected through a TCP tunnel before it
-    /// could over UDP, which suggests that the network drops UDP.
+    /// Whether the last successful dial, to any peer, has connected through a TCP tunnel. A dial
+    /// tries UDP first, so this suggests that the network drops UDP.
     last_dial_was_tunnelled: bool,
     tls: Arc<TlsConfigs>,
     timing: Timing,
@@ -90,7 +90,7 @@ pub(super) struct QuicPool {
     dials: KeyedTasks<Peer, Result<Dialled, NetError>>,
     /// The handshakes of incoming connections, by the address that each comes from.
     handshakes: KeyedTasks<IpAddr, Result<Connection, ConnectionError>>,
-    /// All live connections, each with the task that accepts its streams.
+    /// All live connections, each with the tokio task that accepts its streams.
     serving: KeyedTasks<Arc<QuicLink>, ConnectionError>,
 }
 
@@ -202,8 +202,8 @@ impl QuicPool {
         if handshake_count >= HANDSHAKES_MAX {
             incoming.ignore();
         } else if handshake_count >= HANDSHAKES_UNVALIDATED_MAX && incoming.may_retry() {
-            // A Retry packet makes the peer prove its address before it gets a handshake. `retry`
-            // fails only if `may_retry` is false.
+            // A QUIC Retry packet makes the peer prove its address before it gets a handshake.
+            // `retry` fails only if `may_retry` is false.
             let _ = incoming.retry();
         } else {
             let remote = incoming.remote_address().ip().to_canonical();
@@ -244,8 +244,7 @@ impl QuicPool {
                     self.timing.unused_timeout + self.timing.unused_timeout / 4,
                 );
                 // An incoming connection also serves the callers that wait for a dial to this peer.
-                // They do not get `LimitReached`, which is only the fallback, because a usable
-                // connection exists.
+                // A usable connection exists, so the error that is passed here is never sent.
                 if self.usable_link(peer).is_some() {
                     self.reply_to_waiters(peer, &NetError::LimitReached);
                 }
@@ -423,7 +422,7 @@ impl QuicPool {
         for endpoint in &endpoints {
             endpoint.close(close::STOPPING, b"ending");
         }
-        // These tasks end because their connections are closed.
+        // These tokio tasks end because their connections are closed.
         self.serving.wait_for_all().await;
         self.peers.clear();
         self.live_connections.clear_quic();

@@ -58,6 +58,7 @@ struct SignedInRead<'a> {
     password: PasswordSource<'a>,
     certificate: Option<CertificateId>,
     session: SignInSessionKey,
+    /// The kind of request, which selects the timeouts of its connection.
     purpose: Purpose,
     target: UpstreamTarget,
     method: &'a Method,
@@ -177,8 +178,8 @@ impl Upstream {
             let covering =
                 files.filter_map(|file| Some((file, file.repository_if_password_applies(target)?)));
             // Each file belongs to a pull-through cache (`via`), and a repository's name is
-            // relative to the path of that cache's URL. The file with the longest such path wins,
-            // which is the file that yields the shortest name.
+            // relative to the path of that cache's URL. If the paths of several caches match, the
+            // longest wins. That is the one that leaves the shortest name for the repository.
             if let Some((file, repository)) = covering.min_by_key(|(_, name)| name.len()) {
                 return Some((PasswordSource::File(file), repository.to_owned()));
             }
@@ -217,6 +218,7 @@ impl PasswordSource<'_> {
         }
     }
 
+    /// Returns the password, if there is one.
     async fn read(self) -> Result<Option<Secret>, UpstreamError> {
         match self {
             Self::None => Ok(None),
@@ -274,9 +276,9 @@ impl SignedInRead<'_> {
         }
     }
 
-    /// Sends the read with the node's credentials. If the registry refuses them, its challenge is
-    /// passed on to the client, because only a challenge makes a runtime send the pod's own pull
-    /// Secret.
+    /// Sends the read with the node's credentials. The client gets only those response headers that
+    /// are safe to show it. If the registry refuses the credentials, the client gets the challenge
+    /// too, because only a challenge makes a runtime send the pod's own pull Secret.
     async fn send_for_node(&self) -> Result<Response<Incoming>, UpstreamError> {
         let mut response = self.send_in_session().await?;
         retain_headers(response.headers_mut(), |name| {
@@ -329,9 +331,9 @@ impl SignedInRead<'_> {
             _ => None,
         };
         let response = self.take_steps(cached.as_ref()).await?;
-        // In the following case, the cached token was too old for this read, and the registry's
-        // response has not led to a new one. The password may have been revoked, so running
-        // downloads must not go on using the old token either.
+        // If the session's token is still too old for this read, the registry's response has not
+        // led to a new token. The password may have been revoked, so running downloads must not go
+        // on using the old token either.
         if !is_rate_limit_or_server_error(response.status())
             && matches!(judge_cached(), Some((Reuse::SignInWithoutDiscarding, _)))
         {
@@ -481,7 +483,9 @@ impl SignedInRead<'_> {
                         lockout.record_acceptance();
                         return None;
                     }
+                    // The token service or the root has refused the password.
                     Ok(_) => true,
+                    // A failed request says nothing about the password.
                     Err(_) => false,
                 }
             }
@@ -496,8 +500,9 @@ impl SignedInRead<'_> {
         if is_password_wrong {
             return Some(API_ROOT_REPOSITORY);
         }
-        // Nothing shows that the password is wrong everywhere. A path without a repository has the
-        // same empty name as `API_ROOT_REPOSITORY`, and must not lock the password out of all
+        // Nothing shows that the password is wrong everywhere, so it is locked out only of this
+        // read's repository. If the read's path has no repository, the name is empty, like
+        // `API_ROOT_REPOSITORY`. Returning that name would lock the password out of all
         // repositories.
         Some(self.session.repository.as_str())
             .filter(|repository| *repository != API_ROOT_REPOSITORY)
@@ -548,6 +553,7 @@ impl SignedInRead<'_> {
                 .unwrap_or_default();
             token::url_for_pull(challenge, &name)
         };
+        // Only a Bearer challenge names a token service.
         let Some(realm) = realm else {
             return Ok(password.cloned());
         };
@@ -598,8 +604,8 @@ impl SignedInRead<'_> {
         root.target.uri = resolve_location(&self.target.uri, &format!("{prefix}/v2/")).ok()?;
         root.method = &Method::GET;
         root.session.repository = API_ROOT_REPOSITORY.to_owned();
-        // The purpose selects the connection's timeouts. This purpose is the one for manifests and
-        // for the API root.
+        // The purpose selects the connection's timeouts. Requests for the API root use the same
+        // ones as those for manifests.
         root.purpose = Purpose::ReadWithFailover;
         root.headers.remove(RANGE);
         Some(root)

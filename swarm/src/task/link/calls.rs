@@ -1,5 +1,8 @@
-//! The state of the PullPiece and ReportPiece calls to the current home. A call is *pending* until
-//! its reply arrives. At most one call of each kind is pending at a time.
+//! The state of the PullPiece and ReportPiece calls to the current home. PullPiece asks the home
+//! where to get pieces, and may return peers or a lease. ReportPiece tells the home which pieces
+//! this node has stored, and renews or releases a lease.
+//!
+//! A call is *pending* until its reply arrives. At most one call of each kind is pending at a time.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -28,11 +31,11 @@ pub(in crate::task) struct PullPieceCalls {
     /// Whether the next call is due at once, whatever delay the home has asked for. That is so in a
     /// partial read (a pull of only the ranges that its readers request) if the wanted pieces have
     /// changed or a lease has ended. It is also so if a piece has arrived from another zone (see
-    /// the module `imports`), or if the home's reply has said only that another zone pulls the
-    /// task.
+    /// the module `imports`), or if the home has replied with neither holders nor a lease, but only
+    /// with the news that another zone pulls the task too.
     pub(in crate::task) is_due_at_once: bool,
-    /// The runs that the last call has listed as lacking, if the pull is scattered (see the module
-    /// `scatter`).
+    /// The runs of pieces that this node lacked and named in the last call, if the pull is
+    /// scattered (see the module `scatter`).
     pub(in crate::task) scattered_runs: Vec<PieceRange>,
 }
 

@@ -193,9 +193,9 @@ impl FactExchange {
         let compare = |home| async move {
             let reply = self.send(home, FactPurpose::Compare, scope, local_facts);
             let facts = reply.await.unwrap_or_default();
-            // The caller reads the table only after the slowest home has replied, and must find a
-            // withdrawal there. Other replies are so frequent that they would displace the
-            // protection of other facts.
+            // The caller reads the table only after the slowest home has replied, so a withdrawal
+            // must not be evicted before that. Facts with a value are not protected here. They
+            // arrive so often that they would push all other entries out of `recent_fetches`.
             for (subject, _) in facts.iter().filter(|(_, fact)| fact.is_withdrawn()) {
                 self.protect_from_eviction(scope, std::slice::from_ref(subject));
             }
@@ -218,10 +218,10 @@ impl FactExchange {
         let other_homes = homes.iter().flatten();
         let requests = other_homes.map(|home| self.store_and_get_previous(*home, scope, &updates));
         let mut replies = join_all(requests).await.into_iter().flatten();
-        // Many nodes may learn of the same change. Each compares the change with what the first
-        // home knew before. Only the first of those nodes finds a difference, and so only that node
-        // tells all members. If this node is the first home, `before` already has what that home
-        // knew. If the first home has not replied, the reply of the second is used.
+        // Many nodes may learn of the same change, and only one of them should tell all members. So
+        // each compares the change with what the first home knew before. Only the node that reaches
+        // that home first finds a difference. If this node is the first home, `before` already has
+        // what that home knew. If the first home has not replied, the reply of the second is used.
         let is_first_home_a_peer = homes.first().is_some_and(Option::is_some);
         if is_first_home_a_peer {
             let known_to_home = replies.next().into_iter().flatten();
@@ -266,9 +266,10 @@ impl FactExchange {
         if request.purpose == FactPurpose::Compare {
             let has_fact = |subject: &Subject| lock(&self.table).get(scope, subject).is_some();
             facts.retain(|(subject, fact)| {
-                // A grant for a repository may overrule the one for only its manifests. A tag has
-                // two subjects: `TagForNoIndexClients` is for clients that accept no image index,
-                // and `Tag` for the others. A fact about either may overrule the other.
+                // A refusal of access to a repository also ends the narrower grant that covers only
+                // the repository's manifests. A tag has two subjects: `TagForNoIndexClients` is for
+                // clients that accept no image index, and `Tag` for the others. A fact about either
+                // may overrule the other.
                 let overruled_subject = match subject {
                     Subject::Access(grantee) => Some(Subject::manifests_only_access(*grantee)),
                     _ => subject.same_tag_for_other_clients(),
@@ -303,10 +304,10 @@ impl FactExchange {
 
     /// Converts the times of a request's facts to this node's clock.
     ///
-    /// If the request seems to have been sent long ago, that may mean a slow clock or a delayed
-    /// request, and only a round trip to the sender tells which. If the round trip fails, the times
-    /// are chosen so that they grant no extra access: no value is made newer, and no withdrawal
-    /// older.
+    /// If the request seems to have been sent long ago, either the sender's clock is behind or the
+    /// request was delayed. Only a round trip to the sender tells which. If the round trip fails,
+    /// the times are chosen so that they grant no extra access: no value is made newer, and no
+    /// withdrawal older.
     async fn convert_to_local_time(
         &self,
         sender: NodeId,
@@ -315,8 +316,8 @@ impl FactExchange {
     ) -> Facts {
         let now = WallTime::now();
         // `sender_clock_offset` takes the earliest and the latest time, on this node's clock, at
-        // which the facts may have been sent. Here it assumes that they have taken no time to
-        // arrive, and its default result means that the clocks agree.
+        // which the facts may have been sent. Passing `now` for both assumes that they have taken
+        // no time to arrive. The default `ClockOffset` means that the clocks agree.
         if facts.has_times() && facts.sender_clock_offset(now, now) != ClockOffset::default() {
             // An empty comparison serves as the round trip. If it took longer than
             // `CLOCK_TOLERANCE`, it would measure the offset too roughly.
@@ -329,8 +330,8 @@ impl FactExchange {
             }
             facts.favour_withdrawals(now);
         }
-        // The facts may have been sent at any time up to now, so this corrects only for a clock
-        // that is ahead.
+        // The facts may have been sent at any time from the Unix epoch (the default `WallTime`) up
+        // to now, so this corrects only for a clock that is ahead.
         let certain_offset = facts.sender_clock_offset(WallTime::default(), now);
         facts.into_receiver_time(certain_offset, now)
     }
@@ -447,9 +448,10 @@ fn invalidates(subject: &Subject, before: &Fact, after: &Fact) -> bool {
     match (subject, before.value()) {
         // A witness is only a blob with which access is tested, and no client is served from it.
         (Subject::Witness, _) => false,
-        // A hub's description of a model has counters that change with every request. Such a
-        // description, like a listing of files, belongs to a revision, such as a branch. The
-        // revision's own fact says when the branch has moved.
+        // A hub's description of a model has counters that change with every request, so a new
+        // value does not show that the model has changed. A description or a listing of files
+        // belongs to a revision, such as a branch. If the branch moves, the fact about the
+        // `Subject::Revision` goes to all members, and that is enough.
         _ if subject.is_hub_metadata() => false,
         (_, Some(value)) => after.value() != Some(value),
         // Every pull from a registry with tokens begins with a refusal of a request without
@@ -458,7 +460,8 @@ fn invalidates(subject: &Subject, before: &Fact, after: &Fact) -> bool {
         // If nothing is known of a client's access, the home may be new and lack an earlier grant
         // that other members have. So a refusal is assumed to end such a grant.
         (Subject::Access(_), None) => before.is_empty() && after.value().is_none(),
-        // Likewise, a home without an earlier value assumes that a tag or branch has moved.
+        // Likewise, if nothing is known of a tag or branch, other members may have an older value.
+        // So the tag or branch is assumed to have moved.
         (Subject::Tag(_) | Subject::TagForNoIndexClients(_) | Subject::Revision(_), None) => {
             before.is_empty()
         }

@@ -6,22 +6,23 @@
 //! the background.
 //!
 //! A proof is needed only for a layer that the node has got elsewhere. The task with those bytes is
-//! called a *copy*. There are two kinds of proof:
+//! called a *copy*. Below, *the repository* is the one that has to give the proof. There are two
+//! kinds of proof:
 //!
-//! - If another repository of the same registry has served the layer, the repository must serve a
-//!   few random ranges that match it. That copy's digest must have matched, or the registry could
-//!   fill both repositories with the same wrong bytes.
-//! - Otherwise the repository must serve the whole layer. Any server can list a digest, and a
-//!   server that knows all of a layer except for a short secret in it would pass a test of random
-//!   ranges.
+//! - If the copy is from another repository of the same registry, the repository must serve a few
+//!   random ranges that match the copy. The copy must first have matched its digest, or the
+//!   registry could fill both repositories with the same wrong bytes.
+//! - Otherwise the repository must serve the whole layer. Random ranges are not enough here: a
+//!   server that knows all of a layer except for a short secret in it would pass that test, and its
+//!   clients could then read the secret from the copy.
 //!
 //! One node gets each proof, with the credentials of the client that has got the manifest. The
 //! proof is recorded as a fact, which also names the copies from the same registry that the
 //! repository's clients may read in an outage.
 //!
 //! A trusted registry needs no proof, but its clients cannot read the tasks of untrusted
-//! registries. So if a skipped layer is only in such a task, one node downloads it from the trusted
-//! registry.
+//! registries. So if a client of a trusted registry skips a layer that is only in such a task, one
+//! node downloads the layer from the trusted registry.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -56,19 +57,20 @@ use crate::provider::BlobProvider;
 const START_DELAY: Duration = Duration::from_secs(1);
 
 /// The delays, in seconds, before each further attempt. An attempt can fail because another image's
-/// pull is still downloading the layer, or because of a rate limit. It is repeated because the
-/// image may never be pulled again.
+/// pull is still downloading the layer, or because of a rate limit. The agent retries by itself,
+/// because there might never be another pull of the image.
 ///
-/// An attempt begins by fetching any proof that another node has got. That node may leave the
-/// cluster, so each node with the image stores the proof too.
+/// A node also retries if it has left the proof to another node. Each attempt begins by fetching
+/// the cluster's fact about the proof. So every node with the image stores that fact, which then
+/// survives if the other node leaves the cluster.
 const RETRY_DELAYS_S: [u64; 4] = [5, 15, 60, 300];
 
 /// How long the other nodes leave a layer to the node that has begun an attempt. If that node's
 /// download takes longer, they make attempts too, and share the download through the swarm.
 const ATTEMPT_INTERVAL: Duration = Duration::from_secs(4);
 
-/// How long the other nodes leave a trusted registry's layer to the node that downloads it. No fact
-/// tells them when the download has succeeded.
+/// How long the other nodes leave a trusted registry's layer to the node that downloads it. It is
+/// long, because no fact tells them when the download has succeeded.
 const TRUSTED_DOWNLOAD_INTERVAL: Duration = Duration::from_secs(3600);
 
 /// The number of *samples*, which are the ranges that are compared with a copy, and the length of
@@ -114,7 +116,7 @@ pub(super) fn prove_skipped_layers(request: &RegistryRequest<'_>, manifest: Reso
     };
     request.state.possession_checks.spawn(async move {
         sleep(START_DELAY).await;
-        prover.examine_image(manifest.into()).await;
+        prover.prove_image(manifest.into()).await;
     });
 }
 
@@ -160,17 +162,19 @@ struct Prover {
 impl Prover {
     /// Gets the missing proofs for the blobs of a manifest. For an index, it does so for each
     /// platform whose manifest this node has.
-    async fn examine_image(&self, root: ImageContent) {
+    async fn prove_image(&self, root: ImageContent) {
         if !root.manifest_type.is_some_and(|kind| kind.is_index()) {
-            return self.examine_manifest(root).await;
+            return self.prove_manifest_blobs(root).await;
         }
         let index = self.read_manifest(root).await.unwrap_or_default();
         let manifests = index_entries(&index).take(PLATFORMS_MAX);
-        let examined = manifests.map(|(manifest, _)| self.examine_manifest(manifest));
-        join_all(Vec::from_iter(examined)).await;
+        let proving = manifests.map(|(manifest, _)| self.prove_manifest_blobs(manifest));
+        join_all(Vec::from_iter(proving)).await;
     }
 
-    async fn examine_manifest(&self, manifest: ImageContent) {
+    /// Gets the missing proofs for the blobs of one platform's manifest. For a trusted registry, it
+    /// downloads the skipped blobs instead.
+    async fn prove_manifest_blobs(&self, manifest: ImageContent) {
         let Some((kind, bytes)) = manifest
             .manifest_type
             .zip(self.read_manifest(manifest).await)
@@ -212,7 +216,8 @@ impl Prover {
             let is_first_attempt = false;
             pending = self.attempt(pending, is_first_attempt).await;
         }
-        // The next pull may have better credentials or find a copy, so it is allowed to try again.
+        // These blobs still lack a proof. The next pull of the image may have better credentials or
+        // find a copy, so it is allowed to try again.
         for blob in pending {
             self.attempted
                 .remove(&(self.repository.clone(), blob.digest));
@@ -226,13 +231,14 @@ impl Prover {
         {
             return;
         }
-        let name = format!("(skipped) {}", blob.digest);
-        let job = ClusterJob::new(self.homes.clone(), &self.repository, &name);
+        let job_name = format!("(skipped) {}", blob.digest);
+        let job = ClusterJob::new(self.homes.clone(), &self.repository, &job_name);
         if !job.try_claim(TRUSTED_DOWNLOAD_INTERVAL).await {
             return;
         }
         for delay in [0].into_iter().chain(RETRY_DELAYS_S) {
             sleep(Duration::from_secs(delay)).await;
+            // As with a proof, a download that has yielded wrong bytes is not repeated.
             if let Some(request) = self.authorized_request(blob).await
                 && let Ok(()) | Err(PullError::Poisoned) = self.download(blob, request).await
             {
@@ -273,7 +279,8 @@ impl Prover {
         let mut pending = Vec::new();
         for blob in blobs {
             // If the repository's own task for the blob has pieces, the client is probably
-            // downloading it. The client may break off, so the blob is left to a later attempt.
+            // downloading it. The first attempt then skips the blob. The blob stays pending, in
+            // case the client breaks off.
             let has_begun = |task| self.images.blob_copies().has_any_piece(task);
             let is_postponed = is_first_attempt
                 && repository_task(&self.scope, blob.digest).is_some_and(has_begun);
@@ -299,8 +306,9 @@ impl Prover {
         if proof.value().is_none() {
             return !other_copies.is_empty();
         }
-        // A proof exists. It still needs an update if it names none of this node's copies, although
-        // one of them is from the same registry.
+        // A proof exists, and lets the repository's clients read certain tasks in an outage. It
+        // needs an update if none of this node's copies is among those tasks, and one of the copies
+        // is from the same registry and so can be added.
         let readable = readable_tasks(&self.scope, blob.digest, &proof);
         let mut local_copies = other_copies.iter().filter(|copy| copy.is_complete_locally);
         !local_copies
@@ -329,8 +337,8 @@ impl Prover {
         } else {
             "remote"
         };
-        let name = format!("(possession) {place} {}", blob.digest);
-        let job = ClusterJob::new(self.homes.clone(), &self.repository, &name);
+        let job_name = format!("(possession) {place} {}", blob.digest);
+        let job = ClusterJob::new(self.homes.clone(), &self.repository, &job_name);
         if !job.try_claim(ATTEMPT_INTERVAL).await {
             return Attempt::Retry;
         }
@@ -339,9 +347,9 @@ impl Prover {
 
     /// Returns the bytes of a manifest that the repository has served. A runtime also skips a
     /// manifest that it already has from elsewhere, and the agent then requests that manifest from
-    /// the repository. The agent never reads the manifest from the other source's task. If it did,
-    /// its requests for the layers would reveal the digests in that manifest to a registry that may
-    /// not know them.
+    /// the repository. The agent never reads the manifest from a copy. If it did, a registry that
+    /// knows only the manifest's digest would learn the layers' digests from the agent's requests
+    /// for them.
     async fn read_manifest(&self, manifest: ImageContent) -> Option<Vec<u8>> {
         let copies = self.images.blob_copies();
         let task = self.own_task(manifest)?;
@@ -424,6 +432,7 @@ impl Prover {
     /// client to read it and reports the expected length.
     async fn authorized_request(&self, content: ImageContent) -> Option<UpstreamRequest> {
         let digest = content.digest;
+        // Only a manifest has a `manifest_type`.
         let (resource, item) = match content.manifest_type {
             Some(_) => (
                 Resource::ManifestByDigest(digest),
