@@ -31,11 +31,11 @@ const REPLY_BYTES_MAX: usize = 32 << 10;
 pub(crate) struct WhyView {
     /// The nodes that have answered, this one first.
     pub(crate) nodes: Vec<NodeActivity>,
-    /// The members whose release does not know the request.
+    /// The members whose release is too old to support this question.
     #[serde(rename = "earlier")]
     pub(crate) members_of_earlier_release: Vec<String>,
-    /// The members that have not answered, and the addresses from discovery at which no member is
-    /// known.
+    /// The members that have sent no usable reply, and the bootstrap addresses at which no member
+    /// is known.
     pub(crate) silent: Vec<String>,
 }
 
@@ -76,7 +76,7 @@ impl AdminState {
         let Some((gossip, reports)) = self.gossip.as_ref().zip(self.member_reports.as_ref()) else {
             return;
         };
-        // An agent that has just started does not know the members yet.
+        // An agent that has just started does not know the members until it is ready.
         self.readiness.wait().await;
         // The members' names are fetched so that the view can name those that send no reply.
         let (replies, ()) = tokio::join!(reports.ask_why(what), self.fetch_member_names());
@@ -96,8 +96,9 @@ impl AdminState {
             }
         }
         let roster = gossip.roster().borrow().clone();
-        let discovered = self.bootstrap_addresses();
-        let addresses_without_member = members::addresses_without_member(&roster, &discovered);
+        let bootstrap_addresses = self.bootstrap_addresses();
+        let addresses_without_member =
+            members::addresses_without_member(&roster, &bootstrap_addresses);
         let name_at = |address| {
             self.last_member_name_at(address)
                 .unwrap_or_else(|| address.to_string())

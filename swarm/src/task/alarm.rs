@@ -51,8 +51,9 @@ impl Alarm {
     /// `SLEEP_MIN`.
     pub(super) fn set(&mut self, deadline: Instant) -> Instant {
         self.deadline = Some(deadline);
-        // `SLEEP_MIN` counts from `advanced_at`, not from now. Otherwise repeated polls would
-        // postpone an expired deadline forever.
+        // `SLEEP_MIN` counts from `advanced_at`, not from now. Each call of
+        // `Downloader::poll_timeout` comes here, so frequent calls would otherwise postpone an
+        // expired deadline forever.
         let wake_at = deadline.max(self.advanced_at + SLEEP_MIN);
         self.stall_detector.expect_wake_by(wake_at);
         wake_at

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::str::FromStr;
 
-/// The label that stands for a node's zone.
+/// The key of the label whose value is a node's zone.
 pub const ZONE_LABEL: &str = "zone";
 
 /// The maximum length of a selector. A longer one is refused.

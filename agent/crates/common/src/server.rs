@@ -17,8 +17,8 @@ const HOST_BYTES_MAX: usize = 253;
 const HTTPS_PORT: u16 = 443;
 const HTTP_PORT: u16 = 80;
 
-/// A scheme, a host and a port. The scheme is part of the identity, because a response over HTTP
-/// proves nothing about the same host's HTTPS.
+/// A scheme, a host and a port. `http://a` and `https://a` are different servers, because a
+/// response over HTTP proves nothing about what the host serves over HTTPS.
 ///
 /// It prints as `scheme://host:port`. That text is part of the hashes that identify tasks and tags.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]

@@ -2,11 +2,12 @@
 //! values of the wrong type.
 //!
 //! An invalid value is reported once and then treated as unset, so that reading continues.
-//! Cross-checks test whether a key is present, not whether it parsed, so that one problem does not
-//! cause another.
+//! A check that involves several keys tests whether each is present, not whether it parsed. An
+//! invalid key is therefore not also reported as missing.
 //!
-//! "The table" is [`KEYS`]. Its keys have a default, and are addressed by a dotted path. The fields
-//! of list items and of named entries are not in it.
+//! "The table" is [`KEYS`]. Its keys have a default, and are addressed by a dotted path. A *field*
+//! is a key that is not in the table, because it lies in a list item or in a named entry, such as
+//! the settings of one host under `registries`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
@@ -25,7 +26,8 @@ const DISTANCE_MAX: usize = 3;
 pub(super) struct TreeReader<'a> {
     root: &'a YamlNode,
     pub(super) problems: Vec<Problem>,
-    /// Whether the configuration is for another machine.
+    /// Whether the configuration is only checked here, and will run on another machine (`darter
+    /// config check --offline`).
     pub(super) is_for_another_machine: bool,
     /// The files and addresses that were not checked, because they belong to that other machine.
     pub(super) unchecked: Vec<String>,
@@ -304,10 +306,10 @@ impl<'a> TreeReader<'a> {
             );
             return None;
         }
-        let mut first = BTreeMap::new();
+        let mut location_by_key = BTreeMap::new();
         for entry in node.entries() {
-            if let Some(before) = first.insert(&entry.key, &entry.location) {
-                let line = if let ConfigLocation::File { line, .. } = before {
+            if let Some(earlier) = location_by_key.insert(&entry.key, &entry.location) {
+                let line = if let ConfigLocation::File { line, .. } = earlier {
                     format!(", first in line {line}")
                 } else {
                     String::new()
@@ -334,7 +336,7 @@ fn example_hint(path: &str) -> String {
     let Some(example) = example else {
         return String::new();
     };
-    // Two spaces set off the example's trailing comment.
+    // An example may end in a YAML comment, after two or more spaces. That comment is cut off.
     format!(", as in {}", example.split("  ").next().unwrap_or_default())
 }
 
@@ -359,7 +361,7 @@ pub(super) fn closest_name<S: AsRef<str>>(
             name,
         )
     });
-    // Do not suggest one short word for an unrelated one.
+    // Any two short words are only a few edits apart, so at most half of a name may differ.
     let near =
         measured.filter(|(distance, name)| *distance <= DISTANCE_MAX.min(name.as_ref().len() / 2));
     near.min_by_key(|(distance, _)| *distance)

@@ -10,15 +10,17 @@
 //! 2. `recorded` finds images among the facts of the crate `darter_facts`, and `migration` cleans
 //!    up the facts that release 0.3.0 has stored.
 //! 3. `inventory` lists this node's images, from `containerd` and from those facts. `naming` finds
-//!    out when containerd's images got their names, and `content` finds the blobs.
+//!    out since when each name in containerd has pointed to its current image, and `content` finds
+//!    the blobs.
 //! 4. `search` finds an image on other nodes, with the requests in `members`. `listing` lists all
 //!    images: those of the inventories, and those that `pulled` puts together from the `holdings`
 //!    (the complete tasks) of all nodes. `forecast` says what an outage would do to each image.
 //! 5. `keep` stores an image on a number of nodes.
 //! 6. `unpack` writes the layers of a `plan` into containerd's snapshots.
-//! 7. [`confirm`] has registries confirm the images that containerd got without the agent.
-//!    [`listed`] lists these images on nodes where the agent lacks containerd's socket, and
-//!    `unseen` tracks the images that are not confirmed yet.
+//! 7. [`confirm`] asks registries for the manifests of the images that containerd has pulled
+//!    without the agent, so that there are facts to serve them in an outage. `unseen` tracks when
+//!    each was last asked for. [`listed`] has the list of containerd's images that an init
+//!    container writes for an agent without access to containerd's socket.
 //! 8. `copies` finds the layers that a client has skipped because it had them from another
 //!    repository.
 //!
@@ -187,13 +189,14 @@ impl Images {
         &self.inventory.facts
     }
 
-    /// Returns the service that has other members probe an upstream.
+    /// Returns the service that asks other members to probe an upstream.
     #[must_use]
     pub fn peer_probes(&self) -> &Arc<PeerProbes> {
         &self.peer_probes
     }
 
-    /// Returns the service that has registries confirm containerd's images.
+    /// Returns the service that asks registries for the images that containerd has pulled without
+    /// the agent.
     #[must_use]
     pub fn confirmer(&self) -> confirm::Confirmer {
         confirm::Confirmer {
@@ -259,7 +262,8 @@ impl Images {
     }
 
     /// Searches all nodes for the manifest or blob that a tag or digest refers to. Returns it with
-    /// the time at which the image that contains it got its name.
+    /// the time at which the image that contains it got its name: when containerd pointed the name
+    /// at that image, or when the registry confirmed the name.
     pub async fn search_cluster(
         &self,
         name: &ImageName,
@@ -349,7 +353,7 @@ impl Images {
         members::request_upstreams_down(&self.members).await
     }
 
-    /// Orders `copies` nodes to keep one of this node's images until it is released.
+    /// Orders `copies` nodes to keep one of this node's images until [`Self::stop_keeping`].
     ///
     /// # Errors
     /// See [`KeepError`].
@@ -431,7 +435,8 @@ impl Images {
                     stream.send_last(&reply).await
                 }
                 Some(ImageRequest::LoginKeys(keys)) => {
-                    // These keys hashed credentials under the cluster's former secrets.
+                    // Facts name credentials by a keyed hash. These are the keys for that hash from
+                    // before the cluster's secret was changed.
                     self.facts().keys().learn(keys);
                     stream.send_last(&true).await
                 }
@@ -464,9 +469,9 @@ impl Images {
                 }
                 Some(ImageRequest::BroadcastRollout(plan)) => {
                     let sent = stream.send_last(&self.rollouts.is_enabled_for(&plan)).await;
-                    // This node is the repository's home, so the sender has reported a rolling
-                    // update to it. If the update is new to it, this node tells all members with
-                    // `RolloutBegun`.
+                    // The sender reports a rolling update of pods to this node, as the home of the
+                    // image's repository. Unless this node knows of the update already, it tells
+                    // all members with `RolloutBegun`.
                     if self.rollouts.enqueue_if_new(&plan) {
                         self.rollouts.broadcast(&plan).await;
                     }

@@ -73,8 +73,8 @@ use tunnelled::TunnelledEndpoint;
 const ACCEPT_QUEUE_MAX: usize = 256;
 /// The most requests to open a stream that are queued for one pool. Further callers wait.
 const OPEN_QUEUE_MAX: usize = 256;
-/// How many times `open_quic` asks the QUIC pool for a connection. The first connection may have
-/// died unnoticed.
+/// How many times `open_quic` asks the QUIC pool for a connection. It asks again because the
+/// connection that the pool returns first may have died unnoticed.
 const QUIC_OPEN_ATTEMPTS: usize = 2;
 /// The most attempts to find an ephemeral port that is free for both UDP and TCP. A port that is
 /// free for UDP may be in use for TCP.
@@ -171,8 +171,8 @@ impl Transport {
                 metrics.clone(),
                 incoming_tx.clone(),
                 live_connections.clone(),
-                // The TCP pool gets a child token, because it cancels its token itself when the
-                // last clone of the `Transport` is dropped.
+                // The TCP pool cancels its token whenever it stops, to end its own tokio tasks.
+                // With a child token, that does not cancel `closing`.
                 closing.child_token(),
             );
             let (open_tx, requests) = mpsc::channel(OPEN_QUEUE_MAX);
@@ -238,8 +238,9 @@ impl Transport {
         self.shared.live_connections.quic_packets_sent(peer)
     }
 
-    /// Opens a stream for messages to `peer`. Fails if another member responds at the peer's
-    /// address. The peer sees the stream once the first bytes are sent.
+    /// Opens a stream to `peer` for small messages. It uses QUIC, unless the mode is TCP. Fails if
+    /// another member responds at the peer's address. The peer sees the stream once the first bytes
+    /// are sent.
     ///
     /// A dial takes at most 3 s, and so does the wait while the peer's limit on streams is reached.
     /// A connection that turns out to be dead is replaced once, but a failed dial is not repeated.

@@ -50,7 +50,8 @@ impl HotRestartSocket {
     }
 
     /// Waits for a successor. Without a listener, or after an error, the future never completes.
-    /// The caller then drops it, and [`Self::rebind_if_needed`] binds again. Cancel safe.
+    /// The caller polls it in a `select!` with a timer, and calls [`Self::rebind_if_needed`] when
+    /// that timer fires. Cancel safe.
     pub(in crate::app) async fn accept(&mut self) -> UnixStream {
         if let Some(listener) = &self.listener
             && let Ok((stream, _)) = listener.accept().await

@@ -26,18 +26,18 @@ pub(super) fn split_latest_from_others<'a>(
     let Some(&(_, newest)) = pulls.first() else {
         return (Vec::new(), Vec::new());
     };
-    // If the query names a repository, each of its tags has a rollout of its own. If it names a
-    // model or a folder in S3, the pulls of all matching files belong together. `newest_item` is
-    // then `None`, as it is if the query is a digest.
-    let newest_item = WhyQuery::parse(&newest.name)
+    // A query for a repository matches all of its tags, but each tag has a rollout of its own. So
+    // only the pulls that match the newest pull's name count. A query for a model, for S3 or for a
+    // digest needs no such filter, because all of its pulls belong together.
+    let name_filter = WhyQuery::parse(&newest.name)
         .ok()
         .filter(|_| query.is_image_or_file_name());
     let mut rollout_started_at = start_time(newest);
     pulls.into_iter().partition(|(_, pull)| {
         let is_same_content = pull.name == newest.name
-            || newest_item
+            || name_filter
                 .as_ref()
-                .is_none_or(|newest_item| newest_item.matches_name(&pull.name));
+                .is_none_or(|name_filter| name_filter.matches_name(&pull.name));
         let gap = rollout_started_at
             .duration_since(end_time(pull))
             .unwrap_or_default();

@@ -43,8 +43,8 @@ impl UpstreamRuns {
 }
 
 impl Downloader {
-    /// Sets whether a long run may get tail runs. Call this regularly, because the value depends on
-    /// the requests of the pull's current clients.
+    /// Sets whether a long run may get tail runs. Call this regularly, because the value changes as
+    /// the pull's clients come and go. For example, a client's signed request allows no tail runs.
     pub fn set_may_fetch_tails(&mut self, may_fetch_tails: bool) {
         self.upstream_runs.may_fetch_tails = may_fetch_tails;
     }
@@ -52,10 +52,11 @@ impl Downloader {
     /// Starts as many tail runs as the node's limit on runs allows. The module `concurrency` raises
     /// that limit only if more connections are faster.
     pub(super) fn start_tail_runs(&mut self, now: Instant) {
-        // `may_replace_slow_sources` is false if the agent's own bandwidth limit may be what slows
-        // the run. A pull with a `window_piece_count` fetches only that many pieces ahead of its
-        // readers. `are_pieces_taken_within` is false while a fetched piece has waited too long for
-        // a neighbour to take it.
+        // Tail runs do not help if the agent's own bandwidth limit may be what slows the long run
+        // (`may_replace_slow_sources` is then false). They do not suit a pull that fetches only
+        // some pieces ahead of its readers (`window_piece_count`), or only some ranges. Nor does
+        // one start while a fetched piece has waited too long for a neighbour to download it, which
+        // shows that the uplink is slow or the neighbours are busy.
         let is_allowed = self.upstream_runs.may_fetch_tails
             && self.upstream_runs.may_replace_slow_sources
             && !self.upstream_runs.refuses_tails
@@ -84,8 +85,8 @@ impl Downloader {
             .runs
             .values()
             .find(|run| self.is_long(run))?;
-        // `credited_piece_count` counts the pieces from `next_piece` on that the long run has been
-        // allowed to read.
+        // The long run is already reading `credited_piece_count` pieces from `next_piece` on, so
+        // its position is taken to be after them.
         let long_position = long_run.next_piece + long_run.credited_piece_count;
         let mut tail_end = long_run.pieces.end();
         while tail_end > long_position
@@ -96,16 +97,17 @@ impl Downloader {
         // A tail run normally gets the share that each run would have if the long run were split
         // among `fetchers_max` runs, the most that a task may have.
         let usual_piece_count = long_run.pieces.count / self.tuning.fetchers_max as u32;
-        // A *gap* is a series of uncovered pieces with a covered piece below it. Looking at one
-        // piece more than `usual_piece_count` also finds a gap of exactly that length.
+        // Search backwards from `tail_end` for a *gap*: a series of uncovered pieces that follows a
+        // covered piece. The search includes one piece more than `usual_piece_count`, so that it
+        // also reaches the covered piece before a gap of exactly that length.
         let lowest = tail_end
             .saturating_sub(usual_piece_count + 1)
             .max(long_position);
         let mut downwards = (lowest..tail_end).rev().map(PieceIndex);
         let count = match downwards.find(|piece| self.start_of_covered(*piece).is_some()) {
             // A failed tail run has left this gap. To reach it, the long run would first have to
-            // read the stored pieces below it, and meanwhile the client would get no byte. So
-            // the gap is filled even at the node's limit on runs.
+            // read the preceding pieces, which are already stored, and meanwhile the client would
+            // get no byte. So the gap is filled even at the node's limit on runs.
             Some(covered) => tail_end - covered.0 - 1,
             None if !self.upstream_runs.can_start_regular_run(now)
                 || !self.is_another_run_allowed() =>

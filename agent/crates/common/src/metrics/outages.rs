@@ -33,7 +33,8 @@ const TEXT_CHARS_MAX: usize = 400;
 /// days.
 const AGE_BUCKET_SECONDS: [f64; 5] = [60.0, 3600.0, 86_400.0, 604_800.0, 2_592_000.0];
 
-/// An upstream that is down. Members send this type to each other, so its fields never change.
+/// An upstream that is down. Members send this type to each other, so its fields must not change
+/// between releases.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DownUpstream {
     /// The upstream's host and port. For a token service, the service's path is appended.
@@ -109,9 +110,9 @@ impl OutageLog {
         log
     }
 
-    /// Records a stale response. If `is_down` is false, the upstream rate-limits this client. `age`
-    /// is the time since the upstream last confirmed the response. It is `None` for a challenge or
-    /// a token.
+    /// Records a stale response. Its reason is [`StaleReason::Down`] if `is_down`, and otherwise
+    /// [`StaleReason::Limiting`]. `age` is the time since the upstream last confirmed the response.
+    /// It is `None` for a challenge or a token.
     pub fn record_stale_response(
         &self,
         item: &RequestedItem,

@@ -36,8 +36,8 @@ pub(super) struct ArrivingPieces {
 struct ArrivingState {
     /// The pieces that are arriving. Each run in progress has at most the pieces of one batch here.
     pieces: BTreeMap<PieceIndex, PartialPiece>,
-    /// The pieces at which a reader has run out of bytes. Most runs are ahead of all readers, and
-    /// wake nobody.
+    /// The pieces at which a reader has run out of bytes. Only a chunk of one of these pieces wakes
+    /// the readers. Most runs fetch pieces that no reader has reached yet.
     awaited: BTreeSet<PieceIndex>,
     last_arrival_id: u64,
 }

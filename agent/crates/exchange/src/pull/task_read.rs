@@ -28,9 +28,9 @@ pub(super) enum TaskRead {
 #[derive(Clone, Copy, Default, Serialize, Deserialize)]
 pub(super) struct Delivered {
     pub(super) length: u64,
-    /// The CRC-32 of those bytes, if the client reads a whole blob that has not been verified. It
-    /// shows whether the blob begins with the same bytes at the successor or upstream that supplies
-    /// the rest.
+    /// The CRC-32 of those bytes, if the client reads a whole blob that has not been verified. If
+    /// the successor or the upstream supplies the rest, this shows whether that supplier's copy of
+    /// the blob begins with the same bytes.
     pub(super) checksum: Option<u32>,
 }
 
@@ -63,9 +63,9 @@ impl TaskRead {
         range.start.saturating_add(delivered_bytes)..range.end
     }
 
-    /// Returns whether this reads all of a blob or file. A *part*, which is a slice of a large file
-    /// that is a task of its own, does not count even if all of it is read. A part's bytes are
-    /// checked against the digest of the whole file instead (see `parts`).
+    /// Returns whether this reads all of a blob or file. Only such a read gets a
+    /// [`Delivered::checksum`]. A part of a large file does not count even if all of it is read,
+    /// because the digest of the whole file checks the part's bytes (see the module `parts`).
     pub(super) fn is_whole(&self) -> bool {
         match self {
             Self::Blob(request) => request.is_whole() && request.upstream_request.part.is_none(),
@@ -74,9 +74,9 @@ impl TaskRead {
         }
     }
 
-    /// Returns whether the client can no longer be sent an error status. The read then waits for a
-    /// failing upstream as long as the pull does. Only a [`Self::Blob`] records this, so the result
-    /// is `false` for the other variants.
+    /// Returns whether the client can no longer be sent an error status. If the upstream keeps
+    /// failing, the read then waits for as long as the pull retries. Only a [`Self::Blob`] records
+    /// this, so the result is `false` for the other variants.
     pub(super) fn is_response_committed(&self) -> bool {
         matches!(self, Self::Blob(request) if request.is_response_committed)
     }

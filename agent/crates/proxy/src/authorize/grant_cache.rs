@@ -16,8 +16,8 @@ pub(crate) struct GrantCache<K: Hash + Eq, V>(LruCache<K, CachedGrant<V>>);
 /// the response may be a refusal.
 pub(crate) struct CachedGrant<V> {
     pub(crate) value: V,
-    /// The time at which the upstream is taken to have decided. Callers compare it with the time of
-    /// a refusal, to see which of the two is newer.
+    /// For a registry, the time at which it was asked. A grant is void if the registry has refused
+    /// the same client after this time. The adapters for files and the hub do not read this field.
     pub(crate) decided_at: Instant,
     pub(crate) expires_at: Instant,
 }
@@ -33,8 +33,8 @@ impl<K: Hash + Eq + Clone, V> GrantCache<K, V> {
         self.0.get(key).filter(|grant| now < grant.expires_at)
     }
 
-    /// Returns an entry even if it has expired, for a caller that only needs its description of the
-    /// content.
+    /// Returns an entry even if it has expired, for a caller that does not authorize with it, and
+    /// only needs what the response says about the content, such as its digest.
     pub(crate) fn get_even_if_expired(&mut self, key: &K) -> Option<&CachedGrant<V>> {
         self.0.get(key)
     }

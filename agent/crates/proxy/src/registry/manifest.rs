@@ -45,14 +45,15 @@ pub(super) struct ServedManifest {
     /// `None` if the reply is not a manifest that the cluster can record, for example because it is
     /// too long or of an unknown type.
     pub(super) resolved_tag: Option<ResolvedTag>,
-    /// When the lookup of the manifest's tag began, if concurrent clients may have shared that
-    /// lookup.
+    /// When the lookup of the manifest's tag began. Concurrent clients share one lookup, so this
+    /// may be before this client's request. It is `None` unless the reply comes from such a lookup.
     pub(super) looked_up_at: Option<Instant>,
 }
 
 /// Sends the client's request to the registry with `method`, and records what its response says.
-/// `query` names the request at the tag's home. It is `None` if only the registry may answer such
-/// requests, and the manifest is then not cached.
+/// `query` is the key under which the result is reported to the tag's home, which caches the tag's
+/// digest. It is `None` if only the registry may answer the request, as for a configured bypass.
+/// The manifest is then not cached.
 pub(super) async fn from_registry(
     request: &RegistryRequest<'_>,
     method: &Method,
@@ -85,7 +86,7 @@ pub(super) async fn from_registry(
     let dated_tag = (resolved_tag, requested_at);
     request.record_tag(dated_tag);
     // The tag's home passes the result on to other members. An `age_max` of zero means that the
-    // setting `tag_ttl` is off.
+    // setting `tag_ttl` is off, so members do not reuse each other's results.
     if let Some(query) = query.filter(|query| !query.age_max.is_zero()) {
         let homes = &*request.state.tags.homes;
         query.report(homes, Some(dated_tag)).await;
@@ -208,7 +209,8 @@ fn identify_manifest(method: &Method, headers: &HeaderMap, bytes: &[u8]) -> Opti
 
 /// Notifies the swarm that the client has this manifest, and may request its layers soon. If the
 /// manifest's `digest` is known, this also records which image the listed digests belong to, and
-/// has the module `complete` fetch the blobs of an image that nodes keep or unpack.
+/// has the module `complete` fetch the image's blobs if the configuration has nodes keep or unpack
+/// the image.
 fn prepare_layers(
     request: &RegistryRequest<'_>,
     manifest: &ImageManifest,
@@ -265,7 +267,8 @@ pub(super) async fn is_in_cluster(request: &RegistryRequest<'_>, manifest: Resol
         return false;
     };
     // In an outage, one request may call this function several times while it looks for a stale
-    // response. It must wait for `PEERS_TIMEOUT` only once.
+    // response. A negative result is remembered, so that the request does not wait for
+    // `PEERS_TIMEOUT` again.
     let is_known_absent = &request.client_request.notes.cluster_lacks_manifest;
     if is_known_absent.load(Ordering::Relaxed) {
         return false;
@@ -289,15 +292,15 @@ pub(super) async fn from_swarm(
     let ResolvedTag { digest, length, .. } = resolved_tag;
     let services = request.services;
     // If the registry's quota of GETs for manifests is used up and no node has the manifest, the
-    // swarm's request to the registry would only get a 429. The client's own request would then be
-    // sent as well, so it is sent right away.
+    // swarm's request to the registry would only get a 429. The agent would then fall back to
+    // forwarding the client's request. Forwarding it right away saves one request.
     if request.state.quotas.is_exhausted(&request.repository)
         && !is_in_cluster(request, resolved_tag).await
     {
         return Ok(None);
     }
-    let reservation = services.forwarder.buffers.reserve(length as usize);
-    let Some((task, reservation)) = request.task(digest).zip(reservation) else {
+    let memory_reservation = services.forwarder.buffers.reserve(length as usize);
+    let Some((task, memory_reservation)) = request.task(digest).zip(memory_reservation) else {
         return Ok(None);
     };
     // `BlobRequest::whole` leaves the field `client` as `None`. That field serves to prefetch a
@@ -328,7 +331,7 @@ pub(super) async fn from_swarm(
     // The reply to a GET is that to a HEAD, with a body.
     let mut served = reply_to_head(resolved_tag, headers);
     if request.client_request.method == Method::GET {
-        *served.reply.response.body_mut() = body::full(reservation.attach_to(bytes));
+        *served.reply.response.body_mut() = body::full(memory_reservation.attach_to(bytes));
     }
     Ok(Some(served))
 }

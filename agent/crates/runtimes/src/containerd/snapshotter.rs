@@ -47,8 +47,8 @@ pub(super) fn add_findings_to_plan(
     }
 }
 
-/// Returns `None` if SOCI's configuration is unreadable or lacks the setting. In parallel mode,
-/// SOCI downloads every layer itself:
+/// Returns whether SOCI's configuration turns its parallel mode on, or `None` if that configuration
+/// is unreadable or lacks the setting. In parallel mode, SOCI downloads every layer itself:
 /// <https://github.com/awslabs/soci-snapshotter/blob/0d23a1eac51b8196929b5936246c7e27d89a6fa1/docs/parallel-mode.md>
 fn is_soci_parallel_mode_on(root: &FsRoot) -> Option<bool> {
     let path = Path::new(SOCI_CONFIG);

@@ -18,7 +18,8 @@ pub(super) struct RegistryRule<'a> {
     entry: &'a Table,
     /// The host, and port if any, of the registry for which the rule was looked up.
     registry: &'a str,
-    /// Where the rule sends pulls for `registry`.
+    /// Where the rule sends pulls for `registry` that no mirror serves: the entry's `location`, or
+    /// else `registry` itself.
     location: String,
 }
 
@@ -44,7 +45,7 @@ pub(super) fn find<'a>(
             location,
         })
     });
-    // For equal prefixes, the later file wins.
+    // Of equally long prefixes, `max_by_key` returns the last, so the later file wins.
     matching.max_by_key(|rule| rule.prefix.len())
 }
 
@@ -71,8 +72,9 @@ impl RegistryRule<'_> {
     }
 
     /// Explains why the registry is skipped and how to pull from it through the agent. `mirror` is
-    /// the `[[registry.mirror]]` entry for the agent, and `via_advice` describes any change that
-    /// the agent's own configuration needs, namely its setting `via` for a pull-through cache.
+    /// the `[[registry.mirror]]` entry for the agent, as TOML. If the rule sends pulls to a
+    /// pull-through cache, `via_advice` tells the operator to name that cache in the agent's
+    /// setting `via`. It is empty if no such change is needed.
     pub(super) fn instructions(&self, mirror: &str, via_advice: &str) -> String {
         let Self {
             prefix,
