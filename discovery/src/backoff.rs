@@ -10,9 +10,9 @@ use std::time::Duration;
 /// the agent.
 pub const DELAY_MIN: Duration = Duration::from_millis(250);
 
-/// The maximum delay. Two sources are refreshed at the same interval: the host names in a list of
-/// addresses, and a list on a web server. So they cause about as many requests when they fail as
-/// when they work.
+/// The maximum delay. It equals the interval at which the agent normally resolves the host names in
+/// a list of addresses, and fetches a list from a web server. These sources therefore cause about
+/// as many requests while they keep failing as while they work.
 pub const DELAY_MAX: Duration = Duration::from_secs(30);
 
 /// Delays that double from [`DELAY_MIN`] up to a limit of at most [`DELAY_MAX`]. Jitter scales each
@@ -30,7 +30,7 @@ impl Default for Backoff {
 }
 
 impl Backoff {
-    /// Caps the delays at `max`, for a source that is cheap to query.
+    /// Caps the delays at `max`, which is clamped between [`DELAY_MIN`] and [`DELAY_MAX`].
     #[must_use]
     pub fn up_to(max: Duration) -> Self {
         Self {

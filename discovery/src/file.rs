@@ -166,9 +166,9 @@ async fn read(path: &Path) -> io::Result<String> {
 }
 
 /// Decodes UTF-8, or UTF-16 with a byte-order mark as PowerShell writes it, and normalises line
-/// endings. Characters from a legacy code page are harmless in comments and otherwise invalidate
-/// only their own line. Returns `None` for invalid UTF-16, and for any other input with a NUL byte,
-/// which is taken for a binary file.
+/// endings. Invalid UTF-8, such as a Latin-1 `ü`, becomes the replacement character, and so spoils
+/// at most its own line. Returns `None` for invalid UTF-16. Also returns `None` for input that is
+/// not UTF-16 and has a NUL byte, because that is taken for a binary file.
 pub(crate) fn decode(bytes: &[u8]) -> Option<String> {
     let utf16 = |unit_from_bytes: fn([u8; 2]) -> u16| {
         let (units, []) = bytes.as_chunks::<2>() else {
@@ -221,7 +221,7 @@ mod tests {
         let utf16 = |to_bytes: fn(u16) -> [u8; 2]| {
             text.encode_utf16().flat_map(to_bytes).collect::<Vec<u8>>()
         };
-        let legacy_encoding = [
+        let with_latin1_comment_and_cr_endings = [
             b"# B\xfcro\r".to_vec(),
             text.trim_start_matches('\u{feff}')
                 .replace("\r\n", "\r")
@@ -232,7 +232,7 @@ mod tests {
             text.as_bytes().to_vec(),
             utf16(u16::to_le_bytes),
             utf16(u16::to_be_bytes),
-            legacy_encoding,
+            with_latin1_comment_and_cr_endings,
         ] {
             let parsed = parse(&decode(&saved).unwrap());
             assert_eq!(

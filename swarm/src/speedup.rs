@@ -3,17 +3,17 @@
 //! Object stores and CDNs limit the rate of each connection, while a network link has the same
 //! total rate for any number of connections. A download begins with few runs, and then adds more.
 //! The rates of the runs show which limit applies, usually as soon as the added runs deliver their
-//! first pieces. A node uses these rates to set the number of its own runs (`concurrency`). A home
-//! uses them to set the number of runs of its task.
+//! first pieces. A node uses these rates to decide how many runs it has open at once (see
+//! `concurrency`). A home uses them to decide how many runs of a task it leases at once.
 
 use std::time::Duration;
 
 /// From this *speedup* on, the upstream counts as limiting each connection. The speedup is the rate
 /// of all runs together, divided by the *base rate*, which is that of fewer runs.
 ///
-/// If the link is the limit, the speedup stays below this value. The base rate is measured while
-/// the added runs still wait for their responses. The measured runs then have the link to
-/// themselves, so more runs cannot double the rate.
+/// If the link is the limit, the speedup stays below this value. The reason is that the first runs
+/// have the link to themselves while the added runs still wait for their responses. The base rate
+/// is measured in that time, so it is already close to the link's rate.
 const SIGNIFICANT_SPEEDUP_MIN: f64 = 2.0;
 
 /// The shortest time over which a rate is computed, which keeps the rate finite.
@@ -86,7 +86,7 @@ mod tests {
     }
 
     #[test]
-    fn the_end_of_a_download_keeps_the_result_unless_its_last_run_is_much_faster() {
+    fn a_speedup_still_counts_when_one_run_remains_unless_that_run_is_much_faster() {
         assert_eq!(factor_after(&[&[2.0, 2.0, 2.0], &[2.0]]), Some(3.0));
         assert_eq!(factor_after(&[&[2.0, 2.0, 2.0], &[6.0]]), None);
     }

@@ -23,7 +23,7 @@ pub const FILE_NAME: &str = "runtime-images.json";
 /// The most image names that are listed and confirmed. The oldest are left out.
 const NAMES_MAX: usize = 4096;
 
-/// A longer file is ignored.
+/// The size limit of the list's file. A longer file is ignored.
 const FILE_BYTES_MAX: u64 = 8 << 20;
 
 /// How long the init container, which delays the agent's start, waits for containerd.
@@ -59,7 +59,8 @@ pub(crate) fn read(directory: &Path) -> Vec<ImageRecord> {
         .unwrap_or_default()
 }
 
-/// Returns the [`NAMES_MAX`] records that were named most recently, newest first.
+/// Returns the [`NAMES_MAX`] records whose names were most recently created or moved to another
+/// image, newest first.
 pub(crate) fn newest_records(mut records: Vec<ImageRecord>) -> Vec<ImageRecord> {
     records.sort_by_key(|record| Reverse(record.named_at));
     records.truncate(NAMES_MAX);

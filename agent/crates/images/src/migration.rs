@@ -3,13 +3,14 @@
 //! That release recorded every blob that an artifact's manifest lists as part of the repository,
 //! although registries need not check that list. An *artifact* is anything in a registry that is
 //! not an image, such as a Helm chart. Whoever pushed an artifact could thus *claim* another
-//! repository's private blob. Such a claim looks like any other fact. A claim is erased if the blob
-//! is a layer of another repository's image, or was not pulled to this node. The next pull restores
-//! a true claim.
+//! repository's private blob, by listing its digest. The resulting fact looks like any other.
 //!
-//! If only artifacts list a blob that this node has pulled, all their claims stay. Only the
-//! registry can tell a false claim from a Helm chart that was copied to a second repository, and
-//! kept artifacts must be served while the registry is down.
+//! A claim is erased if the blob is a layer of another repository's image, or was not pulled to
+//! this node. If an erased claim was true, the next pull of the blob records it again.
+//!
+//! If this node has pulled a blob that only artifacts list, all claims to that blob stay. Only the
+//! registry can tell a false claim from a Helm chart that was copied to a second repository. And
+//! erasing a true claim would keep the node from serving that artifact during an outage.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -43,7 +44,8 @@ pub(crate) async fn forget_unchecked_blob_claims(fact_store: &FactStore, content
         for blob in recorded_blobs(facts) {
             if !listed.checked_on_push.contains(&blob.digest) && !is_repository_scoped(blob.digest)
             {
-                // The runtime has the blob, but not through any manifest of this repository.
+                // A blob in the runtime's store counts as pulled for this repository only if the
+                // runtime also has a manifest of this repository that lists the blob.
                 let is_unlisted_runtime_blob = content.runtime_stored_at(blob).await.is_some()
                     && !listed.in_runtime_manifests.contains(&blob.digest);
                 let was_pulled = !is_unlisted_runtime_blob && content.has_all(&[blob]).await;
@@ -141,42 +143,41 @@ mod tests {
             )
         };
         let fact_store = open_fact_store();
-        // `store` writes each blob among the runtime's blobs. `in_runtime` and `volume` stay there,
-        // and `elsewhere` is removed from this node.
+        // `store` writes each blob among the runtime's blobs. The two whose names begin with
+        // `in_runtime` stay there, and `elsewhere` is removed from this node.
         let [
             layer,
             chart,
-            in_runtime,
-            volume,
+            in_runtime_without_manifest,
+            in_runtime_with_manifest,
             elsewhere,
             repository_scoped,
         ] = [0, 1, 2, 3, 4, 5].map(|number| store(path, &json!(number), None));
         for item in [layer, chart] {
             move_to_cache(&content, item).await;
         }
-        // The cache has a blob for one repository alone in this kind of task. The second argument
-        // identifies the upstream.
+        // The cache uses this kind of task ID for a blob that it has for one repository alone.
+        let upstream_hash = [1; 16];
         let task = TaskId::claimed(
             repository_scoped.digest.as_bytes().try_into().unwrap(),
-            [1; 16],
+            upstream_hash,
         );
         move_to_task(&content, repository_scoped, task).await;
         std::fs::remove_file(path.join("sha256").join(elsewhere.digest.hex())).unwrap();
         // Each row has a repository, the blob that it lists, and whether the fact about that blob
         // stays. Only the repositories that begin with `r/` get a `Subject::TrustedRepositoryName`.
-        // `recalled` stands for facts that have come from another member, and `unnamed` for an
-        // untrusted registry. Only `r/image` has an image, and the others have artifacts.
+        // Only `r/image` has an image, and the others have artifacts.
         let repositories = [
             ("r/image", layer, true),
             ("r/forged-layer", layer, false),
             ("r/staging", chart, true),
             ("r/production", chart, true),
-            ("r/forged-import", in_runtime, false),
-            ("r/volume", volume, true),
-            ("recalled", layer, false),
-            ("r/far", elsewhere, false),
-            ("unnamed", repository_scoped, true),
-            ("r/forged-unshared", repository_scoped, false),
+            ("r/forged-runtime-blob", in_runtime_without_manifest, false),
+            ("r/pulled-by-runtime", in_runtime_with_manifest, true),
+            ("facts-from-another-member", layer, false),
+            ("r/absent-blob", elsewhere, false),
+            ("untrusted-registry", repository_scoped, true),
+            ("r/forged-scoped-blob", repository_scoped, false),
         ];
         for (name, layer, _) in repositories {
             let manifest = match name {
@@ -185,7 +186,7 @@ mod tests {
             };
             let manifest = store(path, &manifest, Some(ManifestType::OciImage));
             // The runtime has this repository's blob, but has not pulled its manifest.
-            if name == "r/forged-import" {
+            if name == "r/forged-runtime-blob" {
                 move_to_cache(&content, manifest).await;
             }
             if name.starts_with("r/") {
@@ -210,7 +211,7 @@ mod tests {
                 fact_store.record(&Scope::for_server(name), subject, value, WallTime::now());
             }
         }
-        let scope_of_absent_blob = Scope::for_server("r/far");
+        let scope_of_absent_blob = Scope::for_server("r/absent-blob");
         let blob = Subject::Blob(elsewhere.digest);
         let deleted_at = WallTime::now();
         fact_store.withdraw(&scope_of_absent_blob, blob.clone(), deleted_at);

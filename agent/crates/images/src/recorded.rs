@@ -12,9 +12,9 @@ use darter_tracker::Digest;
 use crate::image::{Image, ImageContent, ImageName};
 use crate::naming::ImageRecord;
 
-/// Returns a record for each tag and each manifest digest that the facts know in the wanted
-/// repositories of trusted registries. That includes the manifests that the registry has withdrawn,
-/// which a node may still have.
+/// Returns a record for each tag and each manifest digest that has a fact. Only the repositories of
+/// trusted registries count, and of those only the ones whose name `is_wanted` accepts. Manifests
+/// that the registry has withdrawn are included, because a node may still have them.
 pub(crate) fn manifests(
     fact_store: &FactStore,
     is_wanted: impl Fn(&str) -> bool,
@@ -30,6 +30,8 @@ pub(crate) fn manifests(
             };
             records.extend(facts.iter().filter_map(|(subject, fact)| {
                 let reference = match subject {
+                    // `TagForNoIndexClients` is a tag as it resolves for clients that accept no
+                    // multi-platform index.
                     Subject::Tag(tag) | Subject::TagForNoIndexClients(tag) => tag.clone(),
                     Subject::Manifest(digest) => digest.to_string(),
                     _ => return None,
@@ -70,7 +72,7 @@ pub(crate) fn record_shared_image(fact_store: &FactStore, image: &Image) {
         server: String::new(),
         repository: image.name.qualified_repository().to_owned(),
     };
-    // Other members get locally recorded facts only if they ask for them.
+    // `record_locally` does not replicate a fact. Other members get it only if they ask for it.
     let record = |subject, value| {
         fact_store.record_locally(&scope, subject, value, image.named_at.into());
     };
@@ -106,8 +108,8 @@ pub(crate) async fn send_facts_to(fact_store: &FactStore, member: Member, image:
         Subject::Manifest(digest) | Subject::Blob(digest) => digests.contains(digest),
         Subject::TrustedRepositoryName => true,
         subject => {
-            // Of the remaining facts, only the kinds that members replicate anyway are sent. Of the
-            // grants for single images, only those for this image are sent.
+            // Any other fact, such as a grant, is sent only if it is of a kind that members
+            // replicate. A grant that covers just one image is sent only if that is this image.
             let granted_manifest = subject.granted_image();
             subject.is_replicated()
                 && granted_manifest.is_none_or(|manifest| digests.contains(&manifest))

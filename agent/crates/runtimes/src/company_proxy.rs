@@ -8,9 +8,11 @@ use super::setup::{CRIO_SERVICE, RuntimeSetup};
 use super::unit::SystemdUnit;
 use super::upstream::redacted_host_url;
 
-/// Returns a problem if the runtime uses an outbound proxy other than the agent. The problem is
-/// saved even if the agent has a proxy too. The running agent checks its own environment before it
-/// shows the problem.
+/// Returns a problem if the runtime uses an outbound proxy other than the agent.
+///
+/// This does not check whether the agent has an outbound proxy too. `darter node configure` saves
+/// the problem in a file that the agent's health checks read. They show the problem only while the
+/// agent has no such proxy and a registry does not respond to it.
 pub(super) fn find(setup: &RuntimeSetup<'_>) -> Option<Problem> {
     let unit_name = match setup.args.runtime {
         RuntimeKind::Containerd => {
@@ -18,8 +20,8 @@ pub(super) fn find(setup: &RuntimeSetup<'_>) -> Option<Problem> {
             containerd::restart_command(setup).strip_prefix("systemctl restart ")?
         }
         RuntimeKind::Crio => CRIO_SERVICE,
-        // For docker, `proxy::refuse_other_proxy` already fails if dockerd has a proxy other than
-        // the agent.
+        // If dockerd has a proxy other than the agent, the command fails anyway, in
+        // `refuse_other_proxy`.
         RuntimeKind::Docker => return None,
     };
     let unit = SystemdUnit::read(&setup.root, unit_name).ok()?;

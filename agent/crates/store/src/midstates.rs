@@ -1,14 +1,19 @@
-//! The SHA-256 [`Midstates`] of pieces, and their format on disk. With them this node hashes each
-//! piece only once, and its peers can hash pieces in parallel. A part of a large file has no digest
-//! of its own, so its midstates are states of the SHA-256 of the whole file that it belongs to.
+//! The SHA-256 [`Midstates`] of pieces, and their format on disk.
 //!
-//! The encoded midstates of one piece are a *record*. Records are at first in memory, where they
-//! last only while the blob's files are open. They are saved in the blob's journal (see `journal`)
-//! after the proofs, where earlier releases of darter do not read. Each piece has a fixed slot
-//! there for its record: the state before each eighth of the piece, the final state, a
-//! little-endian CRC-32 of the piece's bytes, and a checksum of the record. The checksum is keyed
-//! with the piece's digest, so an unwritten slot, a torn record or the record of replaced bytes
-//! reads as missing. A missing record only means that its piece is hashed again.
+//! Once this node has a piece's midstates, the SHA-256 of the whole blob can skip that piece
+//! instead of hashing its bytes again. Peers that receive the midstates can hash pieces in
+//! parallel. A part of a large file has no digest of its own, so its midstates are states of the
+//! SHA-256 of the whole file that it belongs to.
+//!
+//! The encoded midstates of one piece are a *record*. A new record is only in memory, and is lost
+//! if the blob's files are closed before it is saved. Records are saved at the end of the blob's
+//! journal, after the proofs. Earlier releases of darter do not read that far.
+//!
+//! Each piece has a fixed slot in the journal for its record: the state before each eighth of the
+//! piece, the final state, a little-endian CRC-32 of the piece's bytes, and a checksum of the
+//! record. The checksum is keyed with the piece's digest. So a record counts as missing if its slot
+//! was never written or only partly written, or if the piece has since been replaced with other
+//! bytes. A missing record only means that its piece is hashed again.
 
 use std::collections::BTreeMap;
 
@@ -46,8 +51,8 @@ impl PieceMidstates {
 
     /// Returns whether `chunks` are still the bytes from which these midstates were computed. It is
     /// only for the pieces of a part. A caller needs this cheap check before it uses the midstates
-    /// instead of hashing the bytes. The store does not hash a piece on every read (see `checks`),
-    /// and so may not have noticed damage on disk.
+    /// instead of hashing the bytes, because the store may not have noticed damage on disk. The
+    /// store does not hash a piece on every read (see the module `checks`).
     #[must_use]
     pub fn matches_bytes(&self, chunks: &[Bytes]) -> bool {
         let length: usize = chunks.iter().map(Bytes::len).sum();

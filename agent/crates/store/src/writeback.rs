@@ -14,7 +14,8 @@
 //!   pace that leaves most of the disk's time to other programs.
 //!
 //! A blob's *area* says where its bytes are: `Partial` until it is complete, verified and synced,
-//! then `Blobs`, or `External` for a file of the runtime or of a held folder.
+//! then `Blobs`, or `External` for a file of the runtime or of a held folder. To *publish* a blob
+//! is to sync it and move it from `Partial` to `Blobs`.
 
 use std::io;
 use std::sync::atomic::Ordering;
@@ -50,11 +51,11 @@ const WRITE_DELAYS_MAX: u32 = 4;
 const RUNTIME_FILE_OPEN_TIME: Duration = Duration::from_secs(15 * 60);
 
 /// Limit on the waiting jobs, which have up to three open file descriptors each. Beyond it, blobs
-/// are written at once. Only half as many jobs may keep the runtime's file open for a blob that
-/// nobody uses.
+/// are written without waiting. Half of this number is the limit on open files of the runtime.
+/// Beyond that, the job of an offloaded blob ends as soon as nobody uses the blob.
 const WAITING_JOBS_MAX: usize = 256;
 
-/// How long a closing store goes on publishing complete blobs, one at a time. Each needs a sync.
+/// How long the store goes on publishing complete blobs, one at a time, after `Store::close`.
 /// The limit is short because a service manager, or the agent that replaces this one, is waiting.
 /// The blobs that are not published by then are hashed again at the next start.
 const CLOSE_TIME_MAX: Duration = Duration::from_secs(5);
@@ -211,8 +212,8 @@ impl WritebackJob {
     /// Chooses the next step from the state of the blob and of the store.
     fn next_step(&self, is_in_runtime: bool) -> WritebackStep {
         let context = &self.context;
-        // The count is read before `upgrade` below adds a reference. The store's index holds the
-        // first reference, so any other belongs to a user of the blob.
+        // The count is read before `upgrade` below adds a reference. The store's table of blobs
+        // (`index`) holds one reference, so any other belongs to a user of the blob.
         let is_used = self.blob.strong_count() > 1;
         let Some((store, blob)) = context.store.upgrade().zip(self.blob.upgrade()) else {
             return WritebackStep::End;
@@ -344,8 +345,7 @@ impl WritebackJob {
         total.fetch_sub(before, Ordering::Relaxed);
     }
 
-    /// Writes the blob, and publishes it (moves it to `blobs/`) if it is complete. Returns whether
-    /// the job continues.
+    /// Writes the blob, and publishes it if it is complete. Returns whether the job continues.
     fn write(&mut self, store: &Store) -> Result<bool, StoreError> {
         // Space that was released has to be reserved again.
         if self.released_bytes.is_some_and(|bytes| bytes > 0) {
@@ -484,7 +484,8 @@ impl Store {
         let blob = self.find(task).ok_or(StoreError::Gone)?;
         let store = Arc::clone(self);
         let persist = move || {
-            store.copy_into_cache(&blob, &mut { WritePace::FULL_SPEED })?;
+            let mut pace = WritePace::FULL_SPEED;
+            store.copy_into_cache(&blob, &mut pace)?;
             if blob.with_state(|state| state.area) == CacheArea::Partial {
                 let files = blob.files()?;
                 let flushed = files.close_and_flush_buffer(|_| Ok(()));
@@ -521,9 +522,9 @@ impl Store {
         }
     }
 
-    /// While the disk is too slow for the writes, returns the bytes of memory for all write
-    /// buffers. The blobs in use need not wait for the disk as long as they fit in that memory
-    /// together. Returns `None` if the disk keeps up, or after `require_every_blob_cached`.
+    /// While the disk is too slow for the writes, returns the limit on the bytes in all write
+    /// buffers together. The blobs in use need not wait for the disk as long as they all fit within
+    /// that limit. Returns `None` if the disk keeps up, or after `require_every_blob_cached`.
     #[must_use]
     pub fn buffer_size_if_disk_is_behind(&self) -> Option<u64> {
         let is_limited_by_disk = !self.context.requires_every_blob_cached()

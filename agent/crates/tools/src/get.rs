@@ -14,7 +14,7 @@
 //!   Dragonfly v1.
 //!
 //! The command exchanges no pieces with peers itself. It uses the agent as a proxy and falls back
-//! to the upstream.
+//! to the upstream. A *bypass* here means that the command does not use the agent as its proxy.
 
 mod check;
 pub mod dfget;
@@ -109,8 +109,8 @@ impl<'a> GetContext<'a> {
                 .with_context(|| format!("cannot share --totallimit in {}", directory.display()))
         });
         let agent_address = match &options.agent {
-            // The URL already leads to an agent's `/hf`, so that agent is asked directly, as if it
-            // were the upstream.
+            // The model's URL already leads to an agent's endpoint `/hf`, so that agent is asked
+            // directly, as if it were the upstream.
             _ if source.is_model_at_agent_endpoint(&options.agent) => Err(BypassReason::Endpoint),
             // `Asked` means that the user's arguments call for the bypass.
             _ if needs_direct_connection(options) => Err(BypassReason::Asked),
@@ -176,7 +176,8 @@ impl<'a> GetContext<'a> {
     }
 }
 
-/// Returns whether the options change TLS verification, which requires a direct connection.
+/// Returns whether the options change how the upstream's certificate is verified. Such options
+/// apply only to a connection that this command makes to the upstream itself.
 fn needs_direct_connection(options: &GetOptions) -> bool {
     options.insecure || !options.cacerts.is_empty()
 }
@@ -268,8 +269,8 @@ pub fn run(args: &GetArgs) -> LocalBoxFuture<'_, ExitCode> {
         };
         let display_mode = DisplayMode::choose(*quiet);
         match &source.model {
-            // If the model's name is followed by a path that may be that of a file, the last arm
-            // applies instead, unless the options ask for several files.
+            // This downloads a whole model, or several of its files. If the user may mean just one
+            // file, as in `hf://org/model/config.json`, `run_single` below tries that first.
             Some((hub, model))
                 if model.possible_file_path().is_none() || *recursive || !patterns.is_empty() =>
             {
@@ -396,7 +397,7 @@ fn result_line(
         .last_report()
         .and_then(progress::AgentPullReport::peer_percent);
     // `fetched.bypass` is `None` if the agent has delivered the file as a proxy.
-    let route = match (fetched.bypass, percent_from_peers) {
+    let origin = match (fetched.bypass, percent_from_peers) {
         // The agent had begun to deliver the file, but its response broke off or had the wrong hash
         // or length.
         (Some(BypassReason::Broken | BypassReason::Wrong), _) => {
@@ -412,7 +413,7 @@ fn result_line(
     let path = target.path().display();
     let size = format_size(fetched.bytes);
     let seconds = started.elapsed().as_secs_f64();
-    format!("{path}: {size} in {seconds:.1} s, {route}")
+    format!("{path}: {size} in {seconds:.1} s, {origin}")
 }
 
 /// Appends to an error message the number of bytes after which the same command would resume.
@@ -426,7 +427,7 @@ fn with_resume_hint(error: &str, meter: &TransferMeter) -> String {
     }
 }
 
-/// Formats a size, exactly if it is small.
+/// Formats a size. Below 1 KiB, it gives the exact number of bytes.
 fn format_size(bytes: u64) -> String {
     if bytes < 1024 {
         format!("{bytes} bytes")

@@ -36,8 +36,9 @@ const COMMAND_QUEUE_MAX: usize = 256;
 const EVENT_QUEUE_MAX: usize = 1024;
 /// The most datagrams that are read in a row, before other inputs are handled.
 const DATAGRAMS_IN_A_ROW_MAX: usize = 64;
-/// How long a leaving node stays to repeat that it is leaving. The time also covers the handshake
-/// that a member requires before it accepts its first datagram from this node.
+/// How long a leaving node stays to repeat that it is leaving. The time also allows for one more
+/// round trip: a member that has not heard from this node before first has it prove that its
+/// datagrams are not replays.
 const LEAVE_LINGER: Duration = Duration::from_millis(400);
 /// The interval between log lines about datagrams from another cluster.
 const OTHER_CLUSTER_LOG_INTERVAL: Duration = Duration::from_secs(60);
@@ -87,8 +88,8 @@ struct GossipLoop {
     commands: mpsc::Receiver<GossipCommand>,
     bootstrap_addresses: Seeds,
     bound_address: SocketAddr,
-    /// Whether this node may change its advertised address. It may if it has detected that address
-    /// instead of reading it from the configuration.
+    /// Whether this node may change its advertised address. That is so if the address was detected
+    /// automatically, and not set in the configuration.
     may_change_address: bool,
     /// The id of the key with which this node encrypts datagrams. It is logged, so that an operator
     /// can compare it between nodes.
@@ -295,8 +296,8 @@ impl GossipLoop {
         self.choose_advertised_address();
         // `take` returns a copy of the addresses, and marks them as seen for `changed`.
         let bootstrap_addresses = self.bootstrap_addresses.take();
-        // `found` counts the addresses, except those that are only remembered from an earlier
-        // start.
+        // `found` counts the addresses that discovery has found. It leaves out those that the agent
+        // only knows because it saved them before its last restart.
         self.metrics
             .bootstrap_addresses
             .set(i64::try_from(self.bootstrap_addresses.found()).unwrap_or(i64::MAX));
@@ -325,8 +326,8 @@ impl GossipLoop {
         if !self.may_change_address || self.alone_warning.since.is_none() {
             return;
         }
-        // `named` returns the bootstrap addresses, preceded by those of this node's own addresses
-        // that discovery has found.
+        // Discovery may find this node's own address, for example in a list that all nodes share.
+        // `named` returns such addresses first, and then the other bootstrap addresses.
         let bootstrap_ips = self
             .bootstrap_addresses
             .named()
@@ -479,7 +480,8 @@ impl GossipLoop {
             // This is another member's announcement about one of its tasks.
             MembershipEvent::Event(signed) => {
                 holdings.send_modify(|holdings| _ = holdings.apply(&signed.event));
-                // The budget of `announcer` is that of the whole cluster.
+                // The limit on the rate of announcements applies to all members together, so
+                // another member's announcement counts against it too.
                 self.announcer.charge_peer_event(now());
                 return false;
             }

@@ -1,8 +1,9 @@
 //! Fetches a range, or a file without a digest, again for `Cache-Control: no-cache`.
 //!
-//! No digest covers a range or such a file, so wrong bytes from the upstream can stay in the
-//! cluster. The client receives the upstream's bytes, which are compared with the cluster's. If
-//! they differ, and a second request returns the same bytes as the first, the members discard their
+//! A blob's digest cannot check a range alone, and such a file has none. So if the upstream has
+//! once sent wrong bytes, they can stay in the cluster. A client that sends `no-cache` therefore
+//! receives fresh bytes from the upstream, which are compared with the cluster's. If they differ,
+//! the upstream is asked a second time. If it repeats the fresh bytes, the members discard those
 //! copies of the task that contain the old bytes.
 
 use std::collections::BTreeMap;
@@ -37,8 +38,8 @@ pub(super) struct NoCacheRequest {
 }
 
 impl NoCacheRequest {
-    /// Call this before opening the task. Returns `None` if the client has not sent `no-cache`, or
-    /// if the blob's digest will check the bytes.
+    /// Call this before the task's blob is opened in the cache, which may start a pull. Returns
+    /// `None` if the client has not sent `no-cache`, or if the blob's digest will check the bytes.
     pub(super) fn prepare(pulls: &Arc<Pulls>, request: &BlobRequest) -> Option<Self> {
         let read = RangeRead::new(request, request.range.clone());
         // For a long, open-ended range the whole blob is pulled, so the digest covers that too.
@@ -59,8 +60,8 @@ impl NoCacheRequest {
         })
     }
 
-    /// Call this once the task is open. Returns `None` if the cache has no blob of the task, or the
-    /// blob has already matched its digest.
+    /// Call this once the task's blob has been opened. Returns `None` if the cache has no blob of
+    /// the task, or the blob has already matched its digest.
     pub(super) fn start_upstream_comparison(self) -> Option<UpstreamComparison> {
         let blob = self.pulls.context.store.find(&self.request.task)?;
         if is_verified(&blob) {
@@ -123,17 +124,18 @@ impl UpstreamComparison {
     ) -> Result<Bytes, UpstreamError> {
         let piece = self.blob.geometry().piece_at(rest.start);
         let received = self.pulls.received_bytes(self.blob.task());
-        // A piece that the pull has just fetched from the upstream need not be fetched again. A
-        // piece that has arrived since the request is known to be from the upstream only if no peer
-        // has sent the pull anything.
+        // A piece that the pull has fetched from the upstream since the client's request need not
+        // be fetched again. The piece is known to be from the upstream only if no peer has sent the
+        // pull anything.
         let is_just_fetched = !self.earlier_pieces.contains(piece)
             && received.is_some_and(|received| received.from_peers == 0);
+        // A response that has been read to its end is dropped.
         self.response.take_if(|(_, end)| *end == rest.start);
         if self.response.is_none() && (is_just_fetched || !self.upstream_serves_ranges) {
             return Ok(cached);
         }
-        // The piece's digest is read first, because another request may discard the blob while this
-        // one waits for the upstream.
+        // A report of a wrong piece needs the digest of its cached bytes. That digest is read now,
+        // because another request may discard the blob while this one waits for the upstream.
         if self.current_piece.is_none_or(|(index, _)| index != piece) {
             self.current_piece = digest_of(&self.blob, piece)
                 .await
@@ -184,7 +186,7 @@ impl UpstreamComparison {
     /// Has all members, including this one, discard their copies of the task that have the wrong
     /// pieces.
     pub(super) async fn report_wrong_pieces(&mut self) {
-        self.prepare_report().await;
+        self.report_future().await;
         self.wrong_pieces.clear();
     }
 
@@ -209,9 +211,11 @@ impl UpstreamComparison {
         Ok((self.fetch(rest.start..end).await?, end))
     }
 
-    /// Requests `range` from the upstream, without queuing behind the runs of pulls. This takes
-    /// `&mut self` because `self.response` is not `Sync`, so a future that holds `&self` would not
-    /// be `Send`.
+    /// Requests `range` from the upstream. It does not wait for one of the slots that limit the
+    /// concurrent runs of pulls.
+    ///
+    /// This takes `&mut self` because `self.response` is not `Sync`, so a future that holds `&self`
+    /// would not be `Send`.
     async fn fetch(&mut self, range: Range<u64>) -> Result<RangeBody, UpstreamError> {
         let BlobRequest {
             upstream_request,
@@ -226,7 +230,7 @@ impl UpstreamComparison {
 
     /// Returns a future that tells the members of the wrong pieces, and that can outlive the
     /// response to the client.
-    fn prepare_report(&self) -> impl Future<Output = ()> + use<> {
+    fn report_future(&self) -> impl Future<Output = ()> + use<> {
         let pulls = self.pulls.clone();
         let blob = self.blob.clone();
         let wrong_pieces = self.wrong_pieces.clone();
@@ -253,7 +257,7 @@ impl UpstreamComparison {
 impl Drop for UpstreamComparison {
     fn drop(&mut self) {
         if !self.wrong_pieces.is_empty() {
-            let report = tokio::time::timeout(REPORT_TIMEOUT, self.prepare_report());
+            let report = tokio::time::timeout(REPORT_TIMEOUT, self.report_future());
             self.pulls.running.spawn(report);
         }
     }

@@ -1,8 +1,8 @@
 //! The JSON format in which a request passes from an old agent to the new one that replaces it in a
 //! hot restart.
 //!
-//! The other agent may be of release 0.4.0, in an upgrade or a rollback, so the format must not
-//! change. `tests/registry/stored.rs` fails if it does.
+//! In an upgrade or a rollback, one of the two agents may be of release 0.4.0, so the format must
+//! stay compatible with that release. `tests/registry/stored.rs` checks the format.
 
 use http::{HeaderMap, Uri};
 use serde::{Deserialize, Serialize};
@@ -12,7 +12,7 @@ use crate::auth::{Auth, Credentials};
 use crate::version::FileVersion;
 use crate::{serialized, stored_form};
 
-/// An `UpstreamRequest`, which explains the fields that have no comment here.
+/// The JSON form of an `UpstreamRequest`. That type explains the fields that have no comment here.
 #[derive(Serialize, Deserialize)]
 pub(super) struct RequestJson {
     #[serde(with = "serialized::url")]
@@ -27,8 +27,7 @@ pub(super) struct RequestJson {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     destination: Option<String>,
     part: Option<FilePart>,
-    /// `None` if the agent may sign in neither with the operator's `credentials_file` nor
-    /// anonymously. This field does not restrict signing in with a delegation.
+    /// How the agent may sign in other than with a delegation, or `None` if in no other way.
     may_log_in: Option<MayLogIn>,
     /// The headers that must reach the upstream unchanged, because the client's signature covers
     /// them.
@@ -43,8 +42,8 @@ pub(super) struct RequestJson {
     redirects_to_storage: bool,
 }
 
-/// Whether the agent may sign in with the `credentials_file` (`AsAgent`), anonymously, or in either
-/// way. Other releases read the names of the variants.
+/// Whether the agent may sign in with the password in the operator's `credentials_file`
+/// (`AsAgent`), anonymously, or in either way. Other releases read the names of the variants.
 #[derive(Clone, Copy, Serialize, Deserialize)]
 enum MayLogIn {
     AsAgent,

@@ -1,4 +1,5 @@
-//! Samples what a pull is waiting for; see [`Wait`].
+//! Checks at intervals what a pull is waiting for (see [`Wait`]), so that `darter why` can say why
+//! the pull was slow. One such check is a *sample*.
 
 use std::time::Instant;
 
@@ -28,7 +29,8 @@ impl PullIo {
         let stored_pieces = downloader.stored_pieces();
         let mut reader_positions = self.readers.positions.values().copied();
         let awaited = reader_positions.find(|piece| !stored_pieces.contains(*piece));
-        // A partial read wants only some of the pieces, so the first missing one may not be needed.
+        // In a partial read, the pull fetches only some ranges of the blob, so the first missing
+        // piece may not be needed.
         if awaited.is_some() || downloader.is_partial_read() {
             return awaited;
         }
@@ -54,8 +56,9 @@ impl PullIo {
         } else if downloader.awaits_holders() {
             Wait::Home
         } else if is_paused || downloader.node_has_open_run() {
-            // In this branch, a pause does not follow a failed request. The home orders such a
-            // pause, for example, while the upstream is preparing another node's response.
+            // A pause after a failed request was handled above. This one was ordered by the home,
+            // for example while the upstream is preparing another node's response. An open run may
+            // be another pull's, and counts because all pulls share the node's limit on runs.
             Wait::Upstream
         } else if has_neighbours {
             // The neighbours download the blob too, and none of them has the piece yet.
