@@ -1,4 +1,4 @@
-//! Detects when this node is failing rather than its peers.
+//! Detects when failures to reach peers are caused by this node, and not by the peers.
 //!
 //! A node that fails to reach several members in a row has a bad link, is behind a firewall or runs
 //! a different version. Every further attempt delays its clients. The node therefore isolates
@@ -16,8 +16,8 @@ use darter_tracker::NodeId;
 use crate::backoff::backoff;
 use crate::times;
 
-/// The number of members that must fail in a row to trigger isolation. If this node has fewer
-/// peers, all of its peers must fail.
+/// The number of different members that must fail in a row to trigger isolation. If this node has
+/// fewer peers, all of its peers must fail, and at least `THRESHOLD_MIN`.
 pub const THRESHOLD_MAX: usize = 5;
 
 /// The fewest members that must fail to trigger isolation. A single failing member proves nothing
@@ -27,10 +27,11 @@ const THRESHOLD_MIN: usize = 2;
 /// A node's isolation state.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Isolation {
-    /// Members that have failed since the last response, and since the last isolation began.
+    /// The members that have failed in a row. A response clears this set, and so does the start of
+    /// an isolation period.
     failed_members: BTreeSet<NodeId>,
     period_end: Option<Instant>,
-    /// The isolation periods that have begun since the last response.
+    /// The number of isolation periods that have begun since the last response.
     period_count: u32,
 }
 
@@ -60,13 +61,14 @@ impl Isolation {
         true
     }
 
-    /// Records a response from any member, which resets the state. Returns whether it is the first
-    /// since an isolation.
+    /// Records a response from any member, which resets the state. Returns whether this is the
+    /// first response since an isolation period began.
     pub fn record_response(&mut self) -> bool {
         std::mem::take(self).period_count > 0
     }
 
-    /// The end of the current or latest isolation period, unless a member has responded since.
+    /// The end of the current or latest isolation period. `None` if there was none, or if a member
+    /// has responded since it began.
     #[must_use]
     pub fn period_end(&self) -> Option<Instant> {
         self.period_end
@@ -130,25 +132,25 @@ mod tests {
         let peer_count = 2;
         isolation.record_failure(node(1), peer_count, now);
         assert!(isolation.record_failure(node(2), peer_count, now));
-        for period in [10, 20, 40, 80, 160, 300, 300, 300] {
-            now += Duration::from_secs(period) - Duration::from_millis(1);
-            assert!(isolation.is_isolated(now), "{period}");
+        for period_secs in [10, 20, 40, 80, 160, 300, 300, 300] {
+            now += Duration::from_secs(period_secs) - Duration::from_millis(1);
+            assert!(isolation.is_isolated(now), "{period_secs}");
             assert!(
                 !isolation.record_failure(node(1), peer_count, now),
-                "it is isolated already"
+                "the node is isolated already"
             );
             now += Duration::from_millis(1);
-            assert!(!isolation.is_isolated(now), "{period}");
+            assert!(!isolation.is_isolated(now), "{period_secs}");
             assert!(
                 isolation.record_failure(node(1), peer_count, now),
-                "one more suffices"
+                "after a period, one failure starts the next"
             );
         }
         assert!(isolation.record_response());
         assert!(!isolation.is_isolated(now));
         assert!(
             !isolation.record_failure(node(1), peer_count, now),
-            "it begins anew"
+            "after a response, one failure is too few again"
         );
     }
 }

@@ -1,5 +1,5 @@
-//! Holds an entry of the configuration's `hold` in the cache, and not in a held folder. The entry
-//! is preheated on this node, and its blobs are then pinned.
+//! Handles the entries of the configuration's `hold` whose content is stored in the cache, and not
+//! in a held folder. Such an entry is preheated on this node, and its blobs are then pinned.
 //!
 //! A *download* is one blob or file of the entry, given as a pair of its task and its length in
 //! bytes.
@@ -18,7 +18,8 @@ use crate::preheat::error::FetchError;
 use crate::preheat::job::{PreheatJob, PreheatQueues};
 
 /// Prepares the preheat's HTTP client for an entry's downloads. `previous_downloads` are those of
-/// the entry's previous revision. The client skips the bodies of those that are still cached.
+/// the entry's previous revision. If one of them is still cached, the client sends its request, but
+/// does not read the response's body.
 pub(super) fn configure_client(
     context: &HoldContext,
     entry_name: &str,
@@ -38,7 +39,7 @@ pub(super) fn configure_client(
         .map(|(task, _)| *task)
         .collect();
     client.download_bytes_max = preheats.store.pin_quota_bytes(entry_name);
-    // The purpose is to store the downloads, so they wait for a slow disk and do not become
+    // The downloads must end up in the cache, so they wait for a slow disk and do not become
     // stream-only.
     client.waits_for_slow_disk = true;
 }
@@ -63,17 +64,19 @@ pub(super) async fn preheat_and_pin(
     let mut downloads = job
         .run(preheats, &PreheatQueues::default(), progress)
         .await?;
-    // For an image, an empty list is no error, because its manifests are added below.
+    // `downloads` omits what the swarm cannot share, and so may be empty. An image then still has
+    // something to pin, because its manifests are added below.
     if downloads.is_empty() && !matches!(source, HoldSource::Image(_)) {
         return Err(uncacheable_error());
     }
+    // This list is empty unless the entry's image is to be unpacked.
     let unpack_states = lock(&progress.unpack).clone();
     if unpack_states
         .iter()
         .any(|node| node.state != UnpackState::Done)
     {
-        // The summary begins with the names of the nodes. Only this node unpacks, so that prefix is
-        // cut off.
+        // The summary has the form `NODES: REASON`. Only this node unpacks, so the error needs only
+        // the reason.
         let summary = NodeUnpack::summary(&unpack_states).join("; ");
         let reason = summary
             .split_once(": ")
@@ -100,8 +103,8 @@ pub(super) async fn pin_and_write(
 ) -> Result<Vec<(TaskId, u64)>, HoldError> {
     let store = &context.preheats.store;
     let downloads = BTreeSet::from_iter(downloads);
-    // The quota is checked again, because other entries may have pinned more of the cache during
-    // the download.
+    // `configure_client` has limited the downloads to the entry's quota. But all entries share the
+    // space for pins, so the quota may have shrunk since then.
     let bytes = downloads.iter().map(|(_, length)| length).sum();
     let quota_bytes = store.pin_quota_bytes(entry_name);
     if bytes > quota_bytes {

@@ -4,6 +4,9 @@
 //! Members may disagree about a task's home, so several members may act as its home at once. They
 //! send each other *updates*, which name the pieces that their members have or are fetching, to
 //! avoid leasing a piece twice (see `home::swarm::bridge`).
+//!
+//! A *pulse* is one round of the node's periodic checks. Pulses are `times::PULSE` apart, unless
+//! the node is idle.
 
 use std::time::Instant;
 
@@ -24,8 +27,8 @@ use crate::wire::{Call, Holder, Reply};
 const DELAYED_CALLS_MAX: usize = 4096;
 
 /// Limit on unanswered updates to other homes. It is high enough that a few unresponsive homes,
-/// with several tasks each, do not block the updates to the others. Further updates are dropped,
-/// and the home sends new ones when they are next due.
+/// with several tasks each, do not block the updates to the others. Updates beyond the limit are
+/// dropped, and the home sends new ones when they are next due.
 const UPDATES_IN_FLIGHT_MAX: usize = 64;
 
 impl Node {
@@ -36,8 +39,8 @@ impl Node {
     }
 
     /// Handles a call from a member, which may be this node. Returns `None` if the call is
-    /// *delayed*: it waits for a search. Its [`NodeMessage::Reply`] with `number` then follows
-    /// within twice `times::PULSE`.
+    /// *delayed*: it waits for a search. `number` is the caller's ID for the call. A
+    /// [`NodeMessage::Reply`] with that number answers a delayed call within twice `times::PULSE`.
     pub fn handle_call(
         &mut self,
         from: NodeId,
@@ -59,9 +62,10 @@ impl Node {
         // A PullPiece wants pieces, and so does the Register of a member that lacks some.
         if let Some((task, geometry)) = self.home.task_wanted_by_caller(&call) {
             self.search_if_needed(from, task, geometry, view, now);
-            // A member that registers with `runs` is already fetching them, so its lease does not
-            // wait for the search. The search is still needed, because the member may have started
-            // without a lease, and so before any search.
+            // `runs` are the runs that the member is already fetching from the upstream. Delaying
+            // its lease would only interrupt that download, so leases stop waiting for the members'
+            // answers. The search above is still needed: the member may be fetching without a
+            // lease, and then no home has searched yet.
             if matches!(&call, Call::Register(request) if !request.runs.is_empty()) {
                 self.home.searches.record_upstream_fetch(task, now);
             }
@@ -101,8 +105,9 @@ impl Node {
     /// Handles gossip that a member has died or left.
     pub fn handle_member_down(&mut self, member: NodeId) {
         let HomeRole { home, searches, .. } = &mut self.home;
-        // The home is about to forget this member's pieces. The member may return with them, so the
-        // earlier searches are outdated for each task of which it has some pieces, but not all.
+        // The home is about to forget this member's pieces. The member may return with them, and a
+        // new search would then find them. So the last search result is invalidated for each task
+        // that the member has only partly downloaded.
         searches.invalidate_results_where(|task| {
             home.swarm(task)
                 .is_some_and(|swarm| swarm.is_partial_at(member))
@@ -168,7 +173,8 @@ impl Node {
                 maybe_completed_task = Some(request.task);
                 match request.lease {
                     // The member gives back the rest of its lease, which suggests that the upstream
-                    // fails. Leases then wait longer for the search.
+                    // fails. Only a holder can then supply the blob, so leases wait longer for the
+                    // search.
                     Some(_) if request.release => searches.record_unfinished_lease(&request.task),
                     Some(_) => searches.record_upstream_fetch(request.task, now),
                     None => {}
@@ -177,9 +183,10 @@ impl Node {
             _ => {}
         }
         let mut reply = home.answer(from, call, now);
-        // The search will end soon, so a member that was told to wait should retry early, unless it
-        // waits for an upstream's pause to end. `paused: Added(None)` says that there is no pause.
-        // The delay grows with the number of members in the swarm, which bounds the rate of calls.
+        // A member that got no lease because of a search is told to retry early, since the search
+        // will end soon. That does not apply while the upstream is paused: `paused: Added(None)`
+        // matches only a reply without a pause. The delay grows with the number of members in the
+        // swarm, which bounds the rate of calls.
         if let Some(swarm) = task_awaiting_search.and_then(|task| home.swarm(&task))
             && let Reply::PullPiece(PullPieceResponse::Wait {
                 retry_after,
@@ -223,7 +230,8 @@ impl Node {
     /// a call is still delayed. A home *watches* the members whose silence would matter, such as
     /// those with a lease.
     pub(super) fn pulse_home(&mut self, view: &dyn NodeView, now: Instant) -> bool {
-        // A member whose call waited longer would conclude that this home is silent.
+        // A call is overdue after `times::PULSE`, even if its search still runs. If it waited much
+        // longer, its caller would conclude that this home is silent.
         self.answer_delayed(|call| now >= call.received_at + times::PULSE, view, now);
         self.home.searches.expire(now);
         let HomeRole {
@@ -241,7 +249,8 @@ impl Node {
         watches_members || !self.home.calls_awaiting_search.is_empty()
     }
 
-    /// Tells the home that this node holds all of `task`, if it does and the home knows no holder.
+    /// Records this node as a holder of `task`, if it has the whole blob and its home state has no
+    /// holder yet.
     fn add_self_as_holder(&mut self, task: TaskId, view: &dyn NodeView, now: Instant) {
         if self.home().swarm(&task).is_some_and(Swarm::has_holders) {
             return;

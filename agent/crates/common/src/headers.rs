@@ -5,16 +5,16 @@ use http::{HeaderMap, HeaderName, HeaderValue};
 /// Asks the agent to serve a request from the swarm, whatever the configuration's `rules` say.
 /// `darter get` sends it, as does a preheat of a file. The value is a URL-encoded form with
 /// optional fields: the file's `digest`, an `identifier` that distinguishes files with the same
-/// URL, and a `filter` that lists query parameters to ignore. The agent does not forward the
-/// header.
+/// URL, and a `filter` that lists the query parameters to ignore when URLs are compared. The agent
+/// does not forward the header.
 pub const FILE_REQUEST_HEADER: HeaderName = HeaderName::from_static("darter-file");
 
-/// The URL at which a client that has sent [`FILE_REQUEST_HEADER`] can poll the progress of its
-/// download.
+/// A response header with the URL at which a client that has sent [`FILE_REQUEST_HEADER`] can poll
+/// the progress of its download.
 pub const PROGRESS_URL_HEADER: HeaderName = HeaderName::from_static("darter-progress");
 
-/// The URL of the upstream behind an agent's endpoint `/hf`. To ask for it, a client sends an
-/// `OPTIONS *` request that has this same header, with any value.
+/// A response header with the URL of the model hub behind an agent's endpoint `/hf`. To ask for it,
+/// a client sends an `OPTIONS *` request that has this same header, with any value.
 pub const HUB_URL_HEADER: HeaderName = HeaderName::from_static("darter-hub");
 
 /// Marks a stale response. The value is `down` if the upstream is down, or `limiting` if it
@@ -47,8 +47,8 @@ pub fn detach_from_read_buffer(headers: &mut HeaderMap) {
 /// response is not cached there.
 const ENTRY_BYTES_MAX: usize = 4096;
 
-/// Returns whether these headers, together with `other_bytes` of other data, are small enough to be
-/// cached with a grant or a refusal.
+/// Returns whether these headers, together with `other_bytes` of other data such as a body, are
+/// small enough for an entry of the proxy's caches of grants and refusals.
 #[must_use]
 pub fn fits_in_cache_entry(headers: &HeaderMap, other_bytes: usize) -> bool {
     let field_sizes = headers

@@ -24,13 +24,15 @@ const SEGMENT_ESCAPES: &AsciiSet = &NON_ALPHANUMERIC
     .remove(b'_')
     .remove(b'~');
 
-/// The kinds of repository. The first is the default, and the only one that a file's URL omits.
+/// The kinds of repository. The first, `models`, is the default. The URL of a file names the kind
+/// of its repository, unless that is `models`.
 const KINDS: [&str; 4] = ["models", "datasets", "spaces", "kernels"];
 
 /// The hub's limit for the name of an organisation or a repository.
 const NAME_BYTES_MAX: usize = 96;
 
-/// A repository of a hub, or one file or folder of it.
+/// A parsed `hf://` name: a repository of a hub, or one file or folder of it. The repository can be
+/// of any kind, such as a dataset.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Model {
     /// One of [`KINDS`].
@@ -92,9 +94,9 @@ impl FromStr for Model {
     }
 }
 
-/// Splits the text after `@`. Returns the revision and the path. A revision may have unescaped
+/// Splits the text after a name's `@` into the revision and the path. A revision may have unescaped
 /// slashes only if it is one of the Git refs that the hub itself creates, for pull requests and for
-/// converted files.
+/// converted files. For example, `refs/pr/1/a` gives `refs/pr/1` and `/a`.
 fn split_revision(text: &str) -> (&str, &str) {
     let hub_refs = ["refs/pr/", "refs/convert/"];
     let prefix = hub_refs.into_iter().find(|prefix| text.starts_with(prefix));
@@ -139,16 +141,16 @@ impl Model {
         self.kind == KINDS[0]
     }
 
-    /// Returns the path, unless it surely names a folder because it is empty or ends in a slash.
-    /// Any other path can name a file or a folder.
+    /// Returns the path if it may name a file. A path that is empty or ends in a slash surely names
+    /// a folder, and gives `None`. Any other path can name either.
     #[must_use]
     pub fn possible_file_path(&self) -> Option<&str> {
         let is_folder = self.path.is_empty() || self.path.ends_with('/');
         (!is_folder).then_some(&self.path)
     }
 
-    /// Returns whether a file of the repository is the one at this model's path, or lies in the
-    /// folder at that path.
+    /// Returns whether `file`, a path within the repository, equals this model's path or lies in
+    /// the folder that this model's path names.
     #[must_use]
     pub fn includes(&self, file: &str) -> bool {
         file.strip_prefix(&self.path).is_some_and(|rest| {
@@ -164,8 +166,8 @@ impl Model {
         // A hub may have a path prefix, so the two patterns below are tried at every segment.
         (0..segments.len()).any(|start| {
             let (kind, organisation, name, file) = match segments[start..] {
-                // The hub redirects small files to this path. In both patterns, `_` is the
-                // revision.
+                // The hub redirects requests for small files to a path with `resolve-cache`. In
+                // both patterns, `_` is the revision.
                 ["resolve-cache", kind, organisation, name, _, ref file @ ..] => {
                     (kind, organisation, name, file)
                 }
@@ -220,9 +222,12 @@ impl Model {
         self.api_url(hub, "refs")
     }
 
-    fn api_url(&self, hub: &str, call: &str) -> Option<Uri> {
+    fn api_url(&self, hub: &str, path_and_query: &str) -> Option<Uri> {
         let hub = hub.trim_end_matches('/');
-        let url = format!("{hub}/api/{}/{}/{call}", self.kind, self.repository);
+        let url = format!(
+            "{hub}/api/{}/{}/{path_and_query}",
+            self.kind, self.repository
+        );
         url.parse().ok()
     }
 
@@ -260,7 +265,8 @@ mod tests {
 
     #[test]
     fn model_names_follow_the_hub_format() {
-        for (name, path) in [
+        // In these tests, `o` is an organisation and `m` is a repository.
+        for (name, url_path) in [
             ("o/m/a/b c.bin", "o/m/resolve/main/a/b%20c.bin"),
             ("models/o/m/a", "o/m/resolve/main/a"),
             ("data/m/a", "data/m/resolve/main/a"),
@@ -273,9 +279,15 @@ mod tests {
             ("o/m@fix%2fa%2Bb/c/d", "o/m/resolve/fix%2Fa%2Bb/c/d"),
         ] {
             let model = model(name);
-            let url = model.file_url("https://h/x/", None, model.possible_file_path().unwrap());
-            assert_eq!(url.unwrap().to_string(), format!("https://h/x/{path}"));
+            let unknown_commit = None;
+            let url = model.file_url(
+                "https://h/x/",
+                unknown_commit,
+                model.possible_file_path().unwrap(),
+            );
+            assert_eq!(url.unwrap().to_string(), format!("https://h/x/{url_path}"));
         }
+        let with_sizes = true;
         for (name, revision) in [
             ("o/m", "main"),
             ("models/o/m/", "main"),
@@ -289,13 +301,13 @@ mod tests {
             );
             assert_eq!(
                 model
-                    .revision_info_url(PUBLIC_HUB_URL, model.revision(), true)
+                    .revision_info_url(PUBLIC_HUB_URL, model.revision(), with_sizes)
                     .unwrap()
                     .to_string(),
                 format!("{PUBLIC_HUB_URL}/api/models/o/m/revision/{revision}?blobs=true")
             );
         }
-        for wrong in [
+        for invalid_name in [
             "hf://",
             "hf://model",
             "org/model",
@@ -311,7 +323,7 @@ mod tests {
             "hf://buckets/org/bucket",
             &format!("hf://org/{}", "m".repeat(NAME_BYTES_MAX + 1)),
         ] {
-            assert!(wrong.parse::<Model>().is_err(), "{wrong}");
+            assert!(invalid_name.parse::<Model>().is_err(), "{invalid_name}");
         }
     }
 

@@ -11,7 +11,8 @@ pub(super) struct KeyDefinition {
     pub(super) default: &'static str,
     /// The key's meaning and the reason for its default.
     pub(super) description: &'static str,
-    /// The lines of a sample value in YAML. Only lists and mappings have one.
+    /// The lines of a sample value in YAML. Only a key whose value is a list or a mapping has a
+    /// sample.
     pub(super) example: &'static [&'static str],
     /// Whether the value is a scalar, and not a list or a mapping. Environment variables can only
     /// override scalars.
@@ -55,7 +56,8 @@ const fn nested(
 }
 
 /// Describes a key with a single value that is printed commented out, because writing its default
-/// into a file has a different effect from omitting the key.
+/// into a file has a different effect from omitting the key. The key's `description` explains the
+/// difference.
 const fn commented_out(
     path: &'static str,
     default: &'static str,
@@ -619,8 +621,7 @@ pub(super) fn top_level_keys() -> Vec<&'static str> {
     keys
 }
 
-/// The column at which the printed YAML comments wrap, so that they fit into an editor that also
-/// shows a file tree.
+/// The column at which the printed YAML comments wrap.
 const COMMENT_WIDTH: usize = 100;
 
 /// Returns all defaults as YAML, with their reasons as comments. The result parses back to the
@@ -660,11 +661,11 @@ pub fn yaml() -> String {
         current_section = section;
         push_comment(&mut out, indent, description);
         for (index, line) in example.iter().enumerate() {
-            let lead = if index == 0 { "example:" } else { "        " };
-            out.push_str(&format!("{indent}# {lead} {line}\n"));
+            let example_label = if index == 0 { "example:" } else { "        " };
+            out.push_str(&format!("{indent}# {example_label} {line}\n"));
         }
-        let mark = if *is_default_neutral { "" } else { "# " };
-        out.push_str(&format!("{indent}{mark}{key}: {default}\n"));
+        let comment_prefix = if *is_default_neutral { "" } else { "# " };
+        out.push_str(&format!("{indent}{comment_prefix}{key}: {default}\n"));
     }
     out
 }

@@ -4,8 +4,8 @@
 use darter_swarm::wire::{Call, Reply};
 use darter_tracker::{NodeId, Tracker, TrackerError};
 
-/// Dispatches a call to the matching method of `tracker`. A call for which `Tracker` has no method
-/// goes to `send_other_call`.
+/// Carries out a call to `home` with the matching method of `tracker`. A call for which `Tracker`
+/// has no method goes to `send_other_call`.
 pub(crate) async fn dispatch<F: Future<Output = Result<Reply, TrackerError>>>(
     tracker: &impl Tracker,
     home: NodeId,

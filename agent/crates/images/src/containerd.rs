@@ -1,7 +1,7 @@
 //! A client for containerd's gRPC API. This file has the read-only calls that list its images.
-//! `client` has the calls that unpack layers, and `version` the one that asks for containerd's
-//! version. `cri` has the calls of Kubernetes' container runtime interface. `grpc` sends the calls,
-//! and `types` has the messages that several services share.
+//! Among the submodules, `client` has the calls that unpack layers, and `version` asks for
+//! containerd's version. `cri` has the calls of Kubernetes' container runtime interface. `grpc`
+//! sends the calls, and `types` has the messages that several services share.
 //!
 //! The messages in this file have only those fields of `containerd.services.namespaces.v1` and
 //! `containerd.services.images.v1` that are needed here.
@@ -39,6 +39,7 @@ pub(crate) struct RuntimeImage {
 /// Lists the images of all of containerd's namespaces. Kubernetes uses `k8s.io`, and Docker uses
 /// `moby`.
 pub(crate) async fn images(socket: &Path) -> io::Result<Vec<RuntimeImage>> {
+    // Each call on a channel names a namespace. The loop below sets the one whose images it lists.
     let initial_namespace = "default";
     let mut channel = Channel::connect(socket, initial_namespace).await?;
     let method = "containerd.services.namespaces.v1.Namespaces/List";
@@ -54,8 +55,9 @@ pub(crate) async fn images(socket: &Path) -> io::Result<Vec<RuntimeImage>> {
     Ok(runtime_images)
 }
 
-/// Converts a message. Returns `None` for a manifest of an unsupported type, and for a name that no
-/// client can pull, such as the bare image ID that Kubernetes adds as a name.
+/// Converts containerd's record of an image. Returns `None` for a manifest of an unsupported type,
+/// and for a name that no client can pull, such as the bare image ID that Kubernetes adds as a
+/// name.
 fn to_runtime_image(namespace: &str, image: ImageMessage) -> Option<RuntimeImage> {
     let target = image.target?;
     let manifest_type = Some(manifest::type_from_media_type(&target.media_type)?);

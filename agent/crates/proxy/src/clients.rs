@@ -24,9 +24,10 @@ use self::slots::{ConnectionLimits, ConnectionSlots};
 /// connections close.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// Runs the accept loop of a port until `stop` is cancelled, and spawns the future from `handler`
-/// for each client. Returns the tokio tasks of the connections that are still open. While
-/// `is_paused` is true, new clients wait in the kernel's backlog.
+/// Runs the accept loop of a port until `stop` is cancelled. An accepted client is queued until it
+/// gets a slot, and the future that `handler` returns for it is then spawned. Returns the tokio
+/// tasks of the connections that are still open. While `is_paused` is true, new clients wait in the
+/// kernel's backlog.
 pub async fn serve<F>(
     listener: &TcpListener,
     limits: ConnectionLimits,
@@ -90,8 +91,8 @@ async fn accept(listener: &TcpListener) -> (TcpStream, SocketAddr) {
     }
 }
 
-/// Logs a connection's tokio task if it has panicked. If it was cancelled instead, its client was
-/// evicted, which `slots` logs.
+/// Logs `error` if a connection's tokio task has panicked. A cancelled task is no error here: its
+/// client was evicted, and `slots` reports evictions.
 pub(crate) fn log_panic(error: &JoinError) {
     if !error.is_cancelled() {
         tracing::error!(%error, "a client's connection ended with an internal error");
@@ -132,11 +133,14 @@ mod tests {
                 client.read_u8().await.unwrap();
                 stalled.push(client);
             }
+            // All slots are taken now. The first new client waits for an eviction, and the second
+            // reuses the slot that the first has left.
             let start = Instant::now();
             for _ in 0..2 {
                 let mut client = TcpStream::connect(address).await.unwrap();
                 let mut received = vec![client.read_u8().await.unwrap()];
-                // A paused clock would jump whenever the kernel delays a packet.
+                // The clock runs during the transfer. While it is paused, tokio advances it to the
+                // next timer whenever the test waits for a packet.
                 tokio::time::resume();
                 client.read_to_end(&mut received).await.unwrap();
                 tokio::time::pause();
@@ -157,7 +161,7 @@ mod tests {
         assert_eq!(
             open_connections.len(),
             LIMITS.slots - 1,
-            "nobody else had to go"
+            "only one stalled client is evicted"
         );
         open_connections.shutdown().await;
     }

@@ -1,5 +1,6 @@
 //! Keeps the cookies of different upstreams apart, for a client that reaches all those upstreams
-//! under the agent's one host name.
+//! under the agent's one host name. Such a client would otherwise send each upstream's cookies to
+//! all of them.
 //!
 //! In a response, each cookie's name gets a prefix that identifies its upstream. In a request, that
 //! prefix is removed, and the cookies of all other upstreams are dropped. A cookie without a prefix
@@ -12,7 +13,7 @@ use http::{HeaderMap, HeaderValue};
 /// The start of every prefix.
 const PREFIX_START: &[u8] = b"darter-";
 
-/// Returns the prefix for the cookies of one upstream.
+/// Returns the prefix for the cookies of one upstream: `darter-<16 hex digits of a hash>-`.
 fn prefix(upstream: &Server) -> Vec<u8> {
     let hash = blake3::hash(upstream.to_string().as_bytes()).to_hex();
     [PREFIX_START, &hash.as_bytes()[..16], b"-"].concat()

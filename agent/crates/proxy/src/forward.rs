@@ -36,8 +36,9 @@ pub(crate) struct UpstreamResponse<B = Incoming> {
 
 impl<B> UpstreamResponse<B> {
     pub(crate) fn new(mut response: Response<B>, url: Uri) -> Self {
-        // The client's response is never HTTP/1.0 just because the upstream's is. An HTTP/1.0 body
-        // may end with its connection, so a truncated one would look complete.
+        // An upstream's HTTP/1.0 is not passed on to the client. In HTTP/1.0, closing the
+        // connection may mark the end of a body, so the client would take a truncated body for a
+        // complete one.
         *response.version_mut() = Version::HTTP_11;
         strip_hop_by_hop(response.headers_mut());
         let error = error_class_of(&response).map(|error_class| (error_class, response.status()));
@@ -86,8 +87,8 @@ impl Forwarder {
         }
     }
 
-    /// Forwards the client's request unchanged. `miss` is the reason that it bypasses the swarm, or
-    /// `None` if it asks for nothing that the swarm could serve.
+    /// Forwards the client's request unchanged. `miss` is the reason why the request bypasses the
+    /// swarm, or `None` if the request asks for nothing that the swarm could serve.
     pub(crate) async fn forward(
         &self,
         client_request: &ClientRequest,
@@ -99,7 +100,8 @@ impl Forwarder {
             client_request.take_body(),
         );
         let served_from = miss.map_or(ServedFrom::NotSwarmContent, |reason| {
-            ServedFrom::Missed(reason, String::new())
+            let no_details = String::new();
+            ServedFrom::Missed(reason, no_details)
         });
         Ok(Reply::new(
             self.require_success(upstream_response.await?)?,
@@ -133,7 +135,8 @@ impl Forwarder {
     ///
     /// With `follows_redirects`, the result is the final response, so that the agent sees the
     /// content. If a redirect leads to a failure at another server, the result is the first
-    /// redirect instead, because the client may have credentials for that server.
+    /// redirect instead, because the client may have credentials for that server, and can then
+    /// follow the redirect itself.
     pub(crate) async fn send_without_body(
         &self,
         method: &Method,
@@ -164,24 +167,27 @@ impl Forwarder {
         Ok(UpstreamResponse { error, ..first_hop })
     }
 
-    /// Reads a successful response into memory, if it has at most `bytes_max` and the budget of
-    /// buffers allows that. Otherwise the response is streamed, beginning with the bytes that were
-    /// read. A response with an error class is returned as a failure.
+    /// Reads a successful response into memory, if its body has at most `bytes_max` bytes and the
+    /// memory budget (`buffers`) has room for it. Otherwise the response is streamed, beginning
+    /// with the bytes that were read. A response with an error class is returned as a failure.
     pub(crate) async fn buffer_or_stream(
         &self,
         mut upstream_response: UpstreamResponse,
         bytes_max: usize,
     ) -> Result<BufferedResponse, Failure> {
         let mut buffer = BytesMut::new();
-        let mut filled_reservation = None;
+        // The reservation for the bytes in `buffer`, once the body has turned out to exceed it.
+        let mut exceeded_reservation = None;
         let length = upstream_response
             .response
             .size_hint()
             .exact()
             .map(|length| length as usize);
-        // A body of unknown length is first read up to `UNRESERVED_BYTES_MAX`, which takes nothing
-        // from the budget. Only if it is longer are `bytes_max` reserved.
-        for limit in [UNRESERVED_BYTES_MAX, bytes_max].map(|guess| length.unwrap_or(guess)) {
+        // A body of unknown length is read in two rounds. The first reads up to
+        // `UNRESERVED_BYTES_MAX`, which takes nothing from the budget. If the body is longer, the
+        // second reserves `bytes_max` and reads on. A body of known length needs one round, with
+        // that length as the limit.
+        for limit in [UNRESERVED_BYTES_MAX, bytes_max].map(|limit| length.unwrap_or(limit)) {
             if limit > bytes_max {
                 break;
             }
@@ -194,23 +200,23 @@ impl Forwarder {
                     let whole = upstream_response.map(|_| body::full(bytes.clone()));
                     return Ok((self.require_success(whole)?, Some(bytes)));
                 };
-                // Clients do not use trailers.
                 let frame = frame.map_err(UpstreamError::Interrupted)?;
+                // A frame of trailers is dropped, because clients do not use them.
                 buffer.extend_from_slice(&frame.into_data().unwrap_or_default());
             }
-            filled_reservation = Some(reservation);
+            exceeded_reservation = Some(reservation);
         }
-        let buffered_start = match filled_reservation {
+        let buffered_start = match exceeded_reservation {
             Some(reservation) => reservation.attach_to(buffer.freeze()),
             None => buffer.freeze(),
         };
         let buffered_start = stream::once(future::ready(Ok(buffered_start)));
-        let after_buffered_start = |rest| {
+        let prepend_buffered_start = |rest| {
             let (chunks, _) = body::into_chunks(rest);
             let unknown_length = None;
             body::streamed(buffered_start.chain(chunks), unknown_length)
         };
-        let streamed = upstream_response.map(after_buffered_start);
+        let streamed = upstream_response.map(prepend_buffered_start);
         Ok((self.require_success(streamed)?, None))
     }
 

@@ -3,8 +3,9 @@
 use http::HeaderMap;
 use http::header::{DATE, ETAG, HeaderValue, LAST_MODIFIED};
 
-/// A modification date is a strong validator only if it is this much older than the response,
-/// because dates have a resolution of one second (RFC 9110, 8.8.2.2).
+/// A modification date is a strong validator only if it is at least this much older than the
+/// response's `Date`. Dates have a resolution of one second, so the file could otherwise change
+/// again without getting a new date (RFC 9110, 8.8.2.2).
 const STRONG_DATE_AGE_MIN_SECS: u64 = 1;
 
 /// A value that identifies exactly one version of a file.
@@ -17,7 +18,7 @@ pub enum FileVersion {
     #[serde(rename = "Modified")]
     LastModified(#[serde(with = "crate::serialized::value")] HeaderValue),
     /// The entity tag of a file whose URL is immutable, such as a URL that names a commit. Every
-    /// response for that URL has this version, whatever its own entity tag.
+    /// response for that URL counts as this version, even if the response has another entity tag.
     #[serde(rename = "Fixed")]
     ImmutableUrl(#[serde(with = "crate::serialized::value")] HeaderValue),
 }
@@ -25,7 +26,7 @@ pub enum FileVersion {
 impl FileVersion {
     /// Returns the response's version, or `None` if it has no strong validator.
     pub fn from_response(headers: &HeaderMap) -> Option<Self> {
-        // A weak entity tag begins with `W/`, and a strong one with its quote.
+        // A weak entity tag begins with `W/`, and a strong one with a quotation mark.
         let strong_tag = headers
             .get(ETAG)
             .filter(|tag| tag.as_bytes().starts_with(b"\""));
@@ -72,9 +73,9 @@ mod tests {
     use super::*;
 
     const NOON: &str = "Mon, 21 Dec 2026 12:00:00 GMT";
-    const LATER: &str = "Mon, 21 Dec 2026 12:00:01 GMT";
+    const ONE_SECOND_LATER: &str = "Mon, 21 Dec 2026 12:00:01 GMT";
 
-    fn response(headers: &[(&'static str, &str)]) -> HeaderMap {
+    fn header_map(headers: &[(&'static str, &str)]) -> HeaderMap {
         headers
             .iter()
             .map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap()))
@@ -84,32 +85,32 @@ mod tests {
     #[test]
     fn only_strong_validators_identify_a_version() {
         let with_strong_etag =
-            response(&[("etag", "\"a\""), ("last-modified", NOON), ("date", NOON)]);
+            header_map(&[("etag", "\"a\""), ("last-modified", NOON), ("date", NOON)]);
         assert_eq!(
             FileVersion::from_response(&with_strong_etag),
             Some(FileVersion::ETag("\"a\"".parse().unwrap()))
         );
-        let with_strong_date = response(&[
+        let with_strong_date = header_map(&[
             ("etag", "W/\"a\""),
             ("last-modified", NOON),
-            ("date", LATER),
+            ("date", ONE_SECOND_LATER),
         ]);
         assert_eq!(
             FileVersion::from_response(&with_strong_date),
             Some(FileVersion::LastModified(NOON.parse().unwrap()))
         );
-        for vague in [
+        for without_strong_validator in [
             &[("etag", "W/\"a\"")][..],
             &[("last-modified", NOON), ("date", NOON)],
-            &[("last-modified", LATER), ("date", NOON)],
+            &[("last-modified", ONE_SECOND_LATER), ("date", NOON)],
             &[("last-modified", NOON)],
-            &[("last-modified", "yesterday"), ("date", LATER)],
+            &[("last-modified", "yesterday"), ("date", ONE_SECOND_LATER)],
             &[],
         ] {
             assert_eq!(
-                FileVersion::from_response(&response(vague)),
+                FileVersion::from_response(&header_map(without_strong_validator)),
                 None,
-                "{vague:?}"
+                "{without_strong_validator:?}"
             );
         }
         let version = FileVersion::from_response(&with_strong_etag).unwrap();

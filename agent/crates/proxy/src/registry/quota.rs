@@ -1,7 +1,8 @@
 //! Recognises the registries that *meter* the GETs of manifests: they count each against a quota,
 //! as Docker Hub does. Only at such a registry does the agent check with a HEAD whether a client
-//! may GET a manifest. Any other registry gets the GET itself, because its vulnerability scanner
-//! may refuse a GET but not a HEAD, and the registry may count only a GET as a pull of the image.
+//! may GET a manifest. At any other registry, the agent sends the GET, for two reasons. The
+//! registry's vulnerability scanner may refuse a GET but allow a HEAD. And the registry may record
+//! that an image was pulled only when it gets a GET.
 //!
 //! Docker Hub counts no HEAD, and reports its quota in the responses to both methods:
 //! <https://docs.docker.com/docker-hub/usage/pulls/>
@@ -20,8 +21,8 @@ use http::{HeaderMap, HeaderName, Method, Response, StatusCode};
 
 use crate::authorize::Repository;
 
-/// How many metered repositories are remembered, and for how long. A forgotten one is recognised
-/// again by its next response.
+/// How many metered repositories are remembered, and for how long. A forgotten repository is
+/// recognised again by its next response. The number also limits `Quotas::exhausted`.
 const REPOSITORIES_MAX: NonZeroUsize = NonZeroUsize::new(4096).unwrap();
 const REPOSITORY_TTL: Duration = Duration::from_secs(3600);
 
@@ -31,7 +32,7 @@ const EXHAUSTED_TTL: Duration = Duration::from_secs(10);
 
 /// The shortest *window*, the period to which a limit applies, that counts as a quota of pulls.
 /// Gateways use the same headers for limits per second or minute, and those limits count a HEAD
-/// too.
+/// too, so a HEAD would save nothing.
 const WINDOW_SECONDS_MIN: u64 = 3600;
 
 /// The headers whose parameter `w` is the window in seconds, as in `100;w=21600`.
@@ -68,7 +69,8 @@ impl Quotas {
         self.exhausted.contains(repository)
     }
 
-    /// Records the response to a request for a manifest. A 429 can report the quota too.
+    /// Records the response to a request for a manifest. Its headers may report a quota whatever
+    /// its status, even with a 429.
     pub(super) fn record<B>(
         &self,
         repository: &Repository,
@@ -130,11 +132,16 @@ mod tests {
                 ["hub/app", "app"].map(|name| repository("cache.example", name));
             let response = Response::builder().status(status).header(name, value);
             quotas.record(&requested, &Method::GET, &response.body(()).unwrap());
+            // A HEAD without quota headers changes nothing. Only a successful GET ends the
+            // metering.
             quotas.record(&requested, &Method::HEAD, &Response::new(()));
             assert_eq!(quotas.is_metered(&requested), expected, "{name}: {value}");
             assert!(!quotas.is_metered(&other));
             quotas.record(&requested, &Method::GET, &Response::new(()));
-            assert!(!quotas.is_metered(&requested), "the quota has gone");
+            assert!(
+                !quotas.is_metered(&requested),
+                "the last GET reported no quota"
+            );
         }
     }
 

@@ -1,10 +1,11 @@
 //! Reports which of a runtime's requests have arrived at the agent's ports. The module `connection`
 //! needs that for its *test*, in which the runtime is told to pull an image that cannot exist.
 //!
-//! A running agent records those requests, and is asked for them. When the first agent pod on a
-//! node starts, no agent runs yet. So this process, in the pod's init container, listens on those
-//! of the agent's ports that are free, for the duration of the test. It closes each connection, and
-//! the runtime turns to the registry as it does while the agent is down.
+//! A running agent records those requests, and this module asks it for them. When the first agent
+//! pod on a node starts, no agent runs yet. So this process, in the pod's init container, listens
+//! on those of the agent's ports that are free, for the duration of the test. This process closes
+//! each connection without a response, and the runtime then turns to the registry as it does while
+//! the agent is down.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -42,24 +43,27 @@ pub(super) struct Observer {
     started_at: SystemTime,
     /// The client for the agent's admin port. `None` if this process listens on all of the watched
     /// ports itself.
-    agent: Option<AdminArgs>,
-    /// The registries whose requests have arrived at `_listeners`.
+    admin_client: Option<AdminArgs>,
+    /// The registries whose requests have arrived at this process's own listeners.
     heard_registries: SharedRegistrySet,
+    /// The tokio tasks of those listeners. Dropping the set closes their ports.
     _listeners: JoinSet<()>,
     /// A client for each port on which the agent is a mirror for CRI-O or podman. `finish` uses
-    /// them.
+    /// them. The list is empty if `admin_client` is `None`.
     mirror_clients: Vec<RegistryClient>,
 }
 
 impl Observer {
-    /// Begins to watch. Fails unless every port that the runtime may use is watched.
+    /// Begins to watch. Fails unless every port that the runtime may use is watched, either by this
+    /// process or by the agent.
     pub(super) async fn start(setup: &RuntimeSetup<'_>) -> anyhow::Result<Self> {
         let runtime = setup.runtime();
         let mirrors = match runtime {
             Runtime::Crio | Runtime::Podman => crio::mirrors(&setup.config),
             Runtime::Containerd | Runtime::Docker => Vec::new(),
         };
-        // CRI-O's requests name no registry, but the agent has a port for each registry.
+        // CRI-O's requests name no registry, but the agent has a port for each registry. So each
+        // entry of `ports` has an address, and the registry that it stands for, if any.
         let mut ports: Vec<(SocketAddr, _)> = mirrors
             .iter()
             .map(|mirror| (mirror.address, Some(mirror.registry.clone())))
@@ -79,16 +83,16 @@ impl Observer {
                 }
             }
         }
-        let agent = (listeners.len() < ports.len()).then(|| probe::admin_port_client(setup));
+        let admin_client = (listeners.len() < ports.len()).then(|| probe::admin_port_client(setup));
         let mirror_clients = mirrors
             .iter()
-            .filter(|_| agent.is_some())
+            .filter(|_| admin_client.is_some())
             .filter_map(|mirror| probe::mirror_client(setup, mirror.address).ok());
         let observer = Self {
             runtime,
             started_at: SystemTime::now(),
             mirror_clients: mirror_clients.collect(),
-            agent,
+            admin_client,
             heard_registries,
             _listeners: listeners,
         };
@@ -97,11 +101,12 @@ impl Observer {
         Ok(observer)
     }
 
-    /// Returns the registries for which the runtime has sent a request, as image names spell them.
+    /// Returns the registries for which the runtime has sent a request. Each is spelled as in an
+    /// image's name, such as `docker.io`.
     pub(super) async fn requested_registries(&self) -> anyhow::Result<BTreeSet<String>> {
         let mut registries = lock(&self.heard_registries).clone();
-        if let Some(agent) = &self.agent {
-            let response = timeout(TIMEOUT, agent.get("/api/v1/runtimes")).await;
+        if let Some(admin_client) = &self.admin_client {
+            let response = timeout(TIMEOUT, admin_client.get("/api/v1/runtimes")).await;
             let response = response.context("the agent does not respond")??;
             let mut requests: Vec<RuntimeRequest> = serde_json::from_value(response)?;
             requests.retain(|request| {
@@ -112,15 +117,21 @@ impl Observer {
         Ok(registries)
     }
 
-    /// Ends the test. A token service may refuse the runtime before the runtime has requested the
-    /// test image from the agent. The agent would record that as the refusal of a private image. So
-    /// this function requests the test image, which makes the agent forget that refusal. `seen` is
-    /// the result of [`Self::requested_registries`].
-    pub(super) async fn finish(self, setup: &RuntimeSetup<'_>, seen: &BTreeSet<String>) {
+    /// Ends the test. docker and CRI-O begin a pull with `/v2/`, and the agent records the
+    /// registry's challenge. A request for the test image tells the agent that the challenge
+    /// belonged to the test, and the agent then forgets it. But if the token service refuses the
+    /// runtime, the runtime never sends that request, and the challenge would count as the refusal
+    /// of a private image. So this function requests the test image in the runtime's place.
+    pub(super) async fn finish(
+        self,
+        setup: &RuntimeSetup<'_>,
+        requested_registries: &BTreeSet<String>,
+    ) {
         let path = format!("/v2/{CONNECTION_TEST_REPOSITORY}/manifests/{CONNECTION_TEST_DIGEST}");
         let mut clients = self.mirror_clients;
         for host in &setup.registries {
-            if setup.uses_agent_as_proxy() && seen.contains(&host.image_name_host()) {
+            if setup.uses_agent_as_proxy() && requested_registries.contains(&host.image_name_host())
+            {
                 clients.extend(probe::client_like_runtime(setup, host));
             }
         }
@@ -134,15 +145,16 @@ impl Observer {
     }
 }
 
-/// Adds the registry of each connection to `heard_registries`: `registry` if the port has one, and
-/// otherwise the one that the request names.
+/// Accepts connections, and adds the registry that each is meant for to `heard_registries`. That is
+/// `port_registry` if the port mirrors a single registry, and otherwise the registry that the
+/// request names.
 async fn listen(
     listener: TcpListener,
-    registry: Option<HostPort>,
+    port_registry: Option<HostPort>,
     heard_registries: SharedRegistrySet,
 ) {
     while let Ok((mut stream, _)) = listener.accept().await {
-        let registry = match &registry {
+        let registry = match &port_registry {
             Some(registry) => Some(registry.clone()),
             None => timeout(TIMEOUT, read_ns_parameter(&mut stream))
                 .await

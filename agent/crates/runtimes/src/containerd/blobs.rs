@@ -1,5 +1,6 @@
 //! Lets the agent's systemd unit read containerd's blobs, so that the agent stores no second copy
-//! of a layer. containerd's directory is closed to other users, so the blobs are bind-mounted.
+//! of a layer. containerd's directory is closed to other users, so a systemd drop-in bind-mounts
+//! the blobs at a path that the agent can reach.
 
 use std::path::{Path, PathBuf};
 
@@ -18,18 +19,20 @@ const AGENT_UNIT_FILES: [&str; 3] = [
 /// The drop-in for the agent's unit that `darter node configure` writes.
 const DROP_IN: &str = "/etc/systemd/system/darter.service.d/containerd-blobs.conf";
 
-/// The directory of the blobs, relative to containerd's root directory.
-const BLOBS: &str = "io.containerd.content.v1.content/blobs";
+/// The directory of the blobs, relative to containerd's data directory (its setting `root`).
+const BLOBS_SUBDIR: &str = "io.containerd.content.v1.content/blobs";
 
 /// The path at which the agent's unit mounts containerd's blobs.
-const MOUNT: &str = "/run/containerd-blobs";
+const MOUNT_POINT: &str = "/run/containerd-blobs";
 
 /// The environment variable for the agent's configuration key `cache.runtime_blobs`.
 const BLOBS_VARIABLE: &str = "DARTER_CACHE_RUNTIME_BLOBS";
 
-/// Adds the drop-in for the agent's unit to `plan`, unless there is no unit, `--no-runtime-blobs`
-/// is given, the operator has already set `cache.runtime_blobs`, or the path of containerd's root
-/// directory cannot be written into a unit file.
+/// Adds the drop-in for the agent's unit to `plan`, except in these cases:
+/// - The agent has no systemd unit.
+/// - `--no-runtime-blobs` is given.
+/// - The operator has already set `cache.runtime_blobs`.
+/// - The path of containerd's data directory has characters that are unsafe in a unit file.
 pub(super) fn plan(
     setup: &RuntimeSetup<'_>,
     flavour: ContainerdFlavour,
@@ -43,7 +46,7 @@ pub(super) fn plan(
          --runtime containerd --undo` first"
     );
     let mut unit_files: Vec<PathBuf> = AGENT_UNIT_FILES.iter().map(PathBuf::from).collect();
-    // This also drops a masked unit, which is a symlink to `/dev/null`.
+    // A masked unit counts as missing, because it is a symlink to `/dev/null` and no regular file.
     unit_files.retain(|unit| host_fs.locate(unit).is_file());
     if unit_files.is_empty()
         || setup.args.no_runtime_blobs
@@ -53,7 +56,8 @@ pub(super) fn plan(
     }
     // The operator may also have set `cache.runtime_blobs` with `BLOBS_VARIABLE`, in the unit or in
     // another drop-in.
-    unit_files.extend(host_fs.files_with_extension(&drop_in.with_file_name(""), "conf")?);
+    let drop_in_dir = drop_in.with_file_name("");
+    unit_files.extend(host_fs.files_with_extension(&drop_in_dir, "conf")?);
     for file in unit_files.iter().filter(|file| *file != drop_in) {
         if host_fs.locate(file).is_file()
             && host_fs
@@ -63,7 +67,7 @@ pub(super) fn plan(
             return Ok(());
         }
     }
-    let data_folder = match flavour {
+    let data_dir = match flavour {
         ContainerdFlavour::System => {
             let settings = ContainerdSettings::read(host_fs, &[MAIN_CONFIG_FILE.into()])?;
             settings
@@ -74,24 +78,26 @@ pub(super) fn plan(
         _ => flavour.layout().data_dir.to_owned(),
     };
     // The path goes into a unit file, where systemd may give a special meaning to any character
-    // that is not allowed here.
+    // that `is_plain` rejects.
     let is_plain =
         |character: char| character.is_ascii_alphanumeric() || "/._-".contains(character);
-    if !data_folder.starts_with('/') || !data_folder.chars().all(is_plain) {
+    if !data_dir.starts_with('/') || !data_dir.chars().all(is_plain) {
         plan.notes.push(format!(
-            "the agent keeps its own copy of each layer, because containerd's root {data_folder:?} \
+            "the agent keeps its own copy of each layer, because containerd's root {data_dir:?} \
              is not a plain absolute path: mount its blobs by hand (docs/install.md)"
         ));
         return Ok(());
     }
-    let blobs = format!("{}/{BLOBS}", data_folder.trim_end_matches('/'));
+    let blobs = format!("{}/{BLOBS_SUBDIR}", data_dir.trim_end_matches('/'));
+    // For systemd, the prefix `+` runs the command with full privileges, and `-` ignores a failure
+    // or a missing path.
     let text = format!(
         "# Written by `darter node configure`: the agent serves layers from containerd's store.\n\
          [Service]\n\
          # containerd makes this directory only with its first blob.\n\
          ExecStartPre=+-/bin/mkdir -p -m 0755 {blobs}\n\
-         BindReadOnlyPaths=-{blobs}:{MOUNT}\n\
-         Environment={BLOBS_VARIABLE}={MOUNT}\n"
+         BindReadOnlyPaths=-{blobs}:{MOUNT_POINT}\n\
+         Environment={BLOBS_VARIABLE}={MOUNT_POINT}\n"
     );
     if host_fs.read(drop_in)?.as_ref() != Some(&text) {
         plan.notes.push(

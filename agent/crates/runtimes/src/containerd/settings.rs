@@ -33,7 +33,8 @@ pub(super) const PLUGIN_V2: &str = "io.containerd.grpc.v1.cri";
 /// containerd 2.
 pub(super) const PLUGIN_V3: &str = "io.containerd.cri.v1.images";
 
-/// The most files to read, because imports can nest.
+/// The most configuration files to read. An imported file can import further ones. Files beyond
+/// this limit are ignored.
 const FILES_MAX: usize = 100;
 
 /// A containerd configuration file.
@@ -69,8 +70,8 @@ impl ContainerdSettings {
             let Some(text) = root.read(&path)? else {
                 continue;
             };
-            // This parse only serves to fail with an error that names the file. The parse below is
-            // the one that is used, since it records the positions of values in the text.
+            // `parse_toml` is called only for its error, which names the file. The document comes
+            // from `Document::parse`, which records the positions of values in the text.
             parse_toml(&path, Some(&text))?;
             let document = Document::parse(text.clone())?;
             for import in document
@@ -79,10 +80,9 @@ impl ContainerdSettings {
                 .into_iter()
                 .flatten()
             {
-                let import = path
-                    .with_file_name("")
-                    .join(import.as_str().unwrap_or_default());
-                pending.extend(root.files_matching_glob(&without_parent_components(&import))?);
+                let parent_dir = path.with_file_name("");
+                let import = parent_dir.join(import.as_str().unwrap_or_default());
+                pending.extend(root.files_matching_glob(&resolve_dot_dots(&import))?);
             }
             parsed_files.push(ConfigFile {
                 path,
@@ -97,8 +97,9 @@ impl ContainerdSettings {
         })
     }
 
-    /// Takes the values from the output of `containerd config dump`. The files are still needed to
-    /// tell the operator what to edit. A value that no file sets is attributed to `main_file`.
+    /// Makes `text`, the output of `containerd config dump`, the source of the effective values of
+    /// the CRI plugin's settings. The files are still needed to tell the operator what to edit. A
+    /// value that no file sets is attributed to `main_file`.
     pub(super) fn with_dump(mut self, main_file: &Path, text: String) -> Self {
         let dump = Document::parse(text.clone()).map(|document| ConfigFile {
             path: main_file.to_owned(),
@@ -151,8 +152,8 @@ impl ContainerdSettings {
         paths.rfind(|path| path.starts_with('/'))
     }
 
-    /// Returns the file that sets `config_path`, and its effective value. An empty value overrides
-    /// an earlier one, and gives `None`.
+    /// Returns the file that sets `config_path`, and that setting's effective value. An empty value
+    /// overrides an earlier one, and the result is then `None`.
     pub(super) fn config_path(&self) -> Option<(&Path, &str)> {
         self.effective_setting(|file| file.registry()?.get("config_path")?.as_str())
             .filter(|(_, path)| !path.is_empty())
@@ -163,6 +164,8 @@ impl ContainerdSettings {
     pub(super) fn snapshotter(&self) -> Option<(&Path, &str)> {
         self.effective_setting(|file| {
             let settings = file.plugin_settings()?;
+            // `snapshotter` is a direct key of `PLUGIN_V3`. The older plugins have it in their
+            // table `containerd`.
             let table = settings.get("containerd").unwrap_or(settings);
             table.get("snapshotter")?.as_str()
         })
@@ -185,7 +188,8 @@ impl ContainerdSettings {
         Some((file, value))
     }
 
-    /// Returns each table of credentials with its host or URL. Later ones take precedence.
+    /// Returns each table of credentials with its host or URL: first
+    /// `registry.configs.<host>.auth`, then `registry.auths.<url>`. Later tables take precedence.
     pub(super) fn credentials(&self) -> Vec<(&str, &Item)> {
         let configs = self.entries("configs");
         let configs = configs.filter_map(|(host, config)| Some((host, config.get("auth")?)));
@@ -245,8 +249,9 @@ impl ContainerdSettings {
             .map(|file| file.path.as_path())
     }
 
-    /// Checks for settings that stop containerd from reading `hosts.toml`. If `config_path` is yet
-    /// to be set, also checks for settings that would then stop the CRI plugin from starting, as in
+    /// Checks for settings that stop containerd from reading `hosts.toml`. `config_path_to_be_set`
+    /// says that `config_path` is about to be added. The check then also covers `tls` in
+    /// `registry.configs`, because the CRI plugin does not start with both settings, as in
     /// containerd 1.7.30:
     /// <https://github.com/containerd/containerd/blob/v1.7.30/pkg/cri/config/config.go#L524>
     ///
@@ -256,7 +261,7 @@ impl ContainerdSettings {
         &self,
         config_path_to_be_set: bool,
     ) -> anyhow::Result<()> {
-        for (file, registry) in self.registries() {
+        for (file, registry) in self.registry_tables() {
             let table = |key: &str| registry.get(key).and_then(Item::as_table_like);
             let has_mirrors = table("mirrors").is_some_and(|mirrors| !mirrors.is_empty());
             let has_tls = table("configs").is_some_and(|configs| {
@@ -284,8 +289,9 @@ impl ContainerdSettings {
         Ok(())
     }
 
-    /// Returns the edit that sets `config_path` to `folder`. `default_file` is the file to create
-    /// if none exists.
+    /// Returns the edit that sets `config_path` to `folder`. The edit goes into the last file that
+    /// configures the CRI plugin, or else into the first file. If there is no such file, or it is
+    /// blank, the edit writes `default_file` anew.
     pub(super) fn change_for_config_path(&self, default_file: &Path, folder: &str) -> ConfigChange {
         let file = self
             .files
@@ -306,8 +312,8 @@ impl ContainerdSettings {
                 edited_file_text: lines,
             };
         };
-        // Which edit works depends on how the file spells its tables. So each one is tried, and the
-        // result is parsed again.
+        // Which edit works depends on the TOML syntax that the file uses for its tables. So each
+        // edit is tried, and its result is parsed to see whether `config_path` is set.
         let changes = [
             file.replace_value(folder),
             file.insert_line(folder),
@@ -343,7 +349,7 @@ impl ContainerdSettings {
     }
 
     /// Returns the table `registry` of each file that has one.
-    fn registries(&self) -> impl DoubleEndedIterator<Item = (&Path, &dyn TableLike)> {
+    fn registry_tables(&self) -> impl DoubleEndedIterator<Item = (&Path, &dyn TableLike)> {
         self.files
             .iter()
             .filter_map(|file| Some((file.path.as_path(), file.registry()?)))
@@ -351,7 +357,7 @@ impl ContainerdSettings {
 }
 
 /// Lets each `..` cancel the component before it, as containerd does for the path of an import.
-fn without_parent_components(path: &Path) -> PathBuf {
+fn resolve_dot_dots(path: &Path) -> PathBuf {
     let mut cleaned = PathBuf::new();
     for component in path.components() {
         if component == Component::ParentDir {

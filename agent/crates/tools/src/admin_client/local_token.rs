@@ -11,15 +11,15 @@ use darter_config::{Config, DEFAULT_CONFIG_FILE, env_variables, host};
 use crate::listening;
 
 /// Returns the configured token if `admin_address` is the address of the local agent's admin port,
-/// and no user but root or the agent's user listens there.
+/// and every process that listens there belongs to root or to the agent's user.
 pub(super) fn token(admin_address: SocketAddr) -> Option<String> {
     let file = env::var_os("DARTER_CONFIG")
         .map_or_else(|| PathBuf::from(DEFAULT_CONFIG_FILE), PathBuf::from);
-    // `DARTER_ADMIN` sets the command's option `--admin`, and must not be read as a configuration
-    // key.
+    // Variables named `DARTER_*` override configuration keys. `DARTER_ADMIN` is left out, because
+    // it sets the command's option `--admin` instead.
     let variables = env_variables().filter(|(name, _)| name != "DARTER_ADMIN");
     let config = Config::load(&file, variables).ok()?;
-    let is_local =
+    let is_local_admin_port =
         admin_address.port() == config.admin.listen.port() && host::has_address(admin_address.ip());
     // Another user could listen on the port while the agent is down, and must not get the token.
     // The agent's user is taken to be the owner of the cache directory.
@@ -28,5 +28,5 @@ pub(super) fn token(admin_address: SocketAddr) -> Option<String> {
         .into_iter()
         .all(|uid| uid == 0 || uid == agent_uid);
     let token = config.admin.token?;
-    (is_local && are_listeners_trusted).then(|| token.expose().clone())
+    (is_local_admin_port && are_listeners_trusted).then(|| token.expose().clone())
 }

@@ -1,5 +1,6 @@
-//! The `dfget` mode, for scripts written for Dragonfly v1 ("v1" below), another peer-to-peer
-//! distributor, whose client has that name.
+//! The mode in which this program imitates `dfget`, the download command of Dragonfly v1 ("v1"
+//! below), so that scripts written for that command keep working. Dragonfly is another peer-to-peer
+//! distributor.
 //!
 //! Flags, configuration, stdout lines and exit codes match those of Dragonfly 1.0.6, because
 //! scripts parse them. Options for supernodes (v1's central schedulers) and for serving peers are
@@ -46,8 +47,8 @@ const DEFAULT_MIN_RATE: u64 = 64 << 10;
 /// The ports that v1 allows for its peer server. It also allows 0, and then picks a port itself.
 const PEER_PORTS: std::ops::RangeInclusive<i64> = 15_000..=65_000;
 
-/// Added to the number that is printed as `reason:` if falling back to the upstream was not
-/// allowed.
+/// The last line of output has a number after `reason:` (see [`reason_code`]). This offset is added
+/// to it if the download has failed and was not allowed to fall back to the upstream.
 const FALLBACK_FORBIDDEN_OFFSET: u32 = 1000;
 
 /// Download a file through the local agent or from its source. Compatible with Dragonfly v1's
@@ -224,8 +225,8 @@ impl DfgetCode {
     }
 }
 
-/// Returns the number that v1 prints as `reason:`, which says why it used the upstream. It is 0 if
-/// an agent served the file, whether as a proxy or at its endpoint `/hf`.
+/// Returns the number that v1 prints as `reason:`, which says why the download has bypassed the
+/// peers. The number is 0 if an agent served the file, whether as a proxy or at its endpoint `/hf`.
 fn reason_code(bypass: Option<BypassReason>) -> u32 {
     match bypass {
         None | Some(BypassReason::Endpoint) => 0,
@@ -256,8 +257,8 @@ struct DfgetError {
 impl From<&TransferError> for DfgetError {
     fn from(failure: &TransferError) -> Self {
         // These numbers are v1's reason codes: 4 for a full disk, 2 for a wrong hash and 6 for a
-        // write error. A full disk counts as a forbidden fallback, because the upstream is then not
-        // tried.
+        // write error. With a full disk, the upstream is not tried, so that code gets
+        // `FALLBACK_FORBIDDEN_OFFSET` too.
         let reason = match failure {
             TransferError::Output(OutputError::NoSpace { .. }) => 4 + FALLBACK_FORBIDDEN_OFFSET,
             TransferError::Output(OutputError::WrongHashOrLength(_)) => 2,
@@ -285,7 +286,8 @@ impl Dfget {
         Self::try_parse_from(args).map_err(|error| {
             // A failure to print cannot be reported.
             let _ = error.print();
-            ExitCode::from(u8::from(error.use_stderr()))
+            let is_usage_error = error.use_stderr();
+            ExitCode::from(u8::from(is_usage_error))
         })
     }
 
@@ -353,7 +355,7 @@ impl Dfget {
             print_line(format_args!("--{time}--  {}", redact(&source.url)));
             print_line(format_args!("dfget version:{}", env!("CARGO_PKG_VERSION")));
             print_line(format_args!("workspace:{}", state_dir.display()));
-            print_line(format_args!("sign:{sign}", sign = invocation_id));
+            print_line(format_args!("sign:{invocation_id}"));
             let result = self.download(&source, &target, &log, &meter).await;
             let seconds = started.elapsed().as_secs_f64();
             let (line, code) = match result {
@@ -366,12 +368,12 @@ impl Dfget {
                     reason,
                     message,
                 }) => {
-                    let number = code as u32;
+                    let code_number = code as u32;
                     let length = meter
                         .file_length()
                         .map_or_else(|| "-1".to_owned(), |length| length.to_string());
                     let line = format!(
-                        "download FAIL({number}) cost:{seconds:.3}s length:{length} \
+                        "download FAIL({code_number}) cost:{seconds:.3}s length:{length} \
                          reason:{reason} error:{message}"
                     );
                     (line, code.exit())
@@ -465,7 +467,7 @@ impl Dfget {
         }
     }
 
-    /// Returns the address at which v1 would have served peers.
+    /// Returns the address at which v1 would have served peers. It is only printed.
     fn peer_server_ip(&self) -> std::net::IpAddr {
         self.ignored
             .ip
@@ -500,7 +502,8 @@ pub fn is_invoked(program: Option<&OsString>) -> bool {
         .is_some_and(|name| name == NAME)
 }
 
-/// Returns the path of v1's log in the directory that `--home` names.
+/// Returns the path of the log, which is the same as in v1. `state_dir` is the value of `--home`,
+/// or its default.
 fn log_file(state_dir: &Path) -> PathBuf {
     state_dir.join("logs").join("dfclient.log")
 }

@@ -19,8 +19,9 @@ pub(super) const PATH: &str = "/token";
 struct DemoClaims {
     /// The issue time, in milliseconds since the registry started. The registry computes a token's
     /// age from this, and ignores `exp`.
-    made: u64,
-    /// The expiry for clients, in seconds since 1970.
+    #[serde(rename = "made")]
+    issued_at_millis: u64,
+    /// The expiry, in seconds since 1970. Only clients read it.
     exp: u64,
 }
 
@@ -32,7 +33,7 @@ pub(super) fn new_token_response_body(registry_started_at: Instant, lifetime: Du
         .unwrap_or_default()
         .as_secs();
     let claims = serde_json::json!(DemoClaims {
-        made: registry_started_at.elapsed().as_millis() as u64,
+        issued_at_millis: registry_started_at.elapsed().as_millis() as u64,
         exp
     })
     .to_string();
@@ -56,12 +57,13 @@ pub(super) fn is_valid(
     };
     let age = registry_started_at
         .elapsed()
-        .saturating_sub(Duration::from_millis(claims.made));
+        .saturating_sub(Duration::from_millis(claims.issued_at_millis));
     age < lifetime
 }
 
 /// Returns the `WWW-Authenticate` challenge. Without a `token_lifetime`, the registry uses no
-/// tokens, and asks for a password. The token service always asks for a password.
+/// tokens, and asks for a password (`Basic`). A challenge of the token service is always `Basic`
+/// too.
 pub(super) fn challenge<B>(registry: &RegistryState, request: &Request<B>) -> String {
     if registry.options.token_lifetime.is_none() || request.uri().path() == PATH {
         return "Basic realm=\"demo registry\"".to_owned();
