@@ -5,7 +5,7 @@
 //! (the syntax of an address), `list` (addresses from the configuration, a `file` or a `web`
 //! server), then [`dns`] with `refresh` (the delay between its queries), and [`kubernetes`]. Each
 //! source sends its results as an `update`. [`Discovery`] owns the sources' tokio tasks, and
-//! [`Seeds`] is gossip's handle to it.
+//! [`Seeds`] is the handle through which the agent's gossip reads the addresses.
 //!
 //! A *bootstrap address* is a gossip address that an agent contacts to join the cluster. The agent
 //! at that address must still prove its membership. Other crates handle gossip, membership and the
@@ -16,8 +16,8 @@
 //! for the others.
 //!
 //! Code that uses the public items of any earlier release keeps compiling. docs/upgrading.md has
-//! the exceptions. An enum's earlier name is a re-export, since variants cannot be imported through
-//! a type alias.
+//! the exceptions. A renamed enum keeps its earlier name as a re-export, and not as a type alias,
+//! since variants cannot be imported through an alias.
 
 pub mod backoff;
 pub mod dns;
@@ -71,12 +71,12 @@ pub enum SeedSource {
         /// The gossip addresses of some members, as IP addresses or host names.
         addresses: Vec<SeedAddress>,
     },
-    /// A file of such addresses, one per line.
+    /// A file of IP addresses or host names, one per line.
     File {
         /// The file's path. It need not exist yet.
         path: PathBuf,
     },
-    /// A list of such addresses from a web server.
+    /// A list of IP addresses or host names from a web server.
     Web {
         /// The list's http or https URL.
         url: http::Uri,
@@ -86,7 +86,7 @@ pub enum SeedSource {
     /// Objects of a Kubernetes API server.
     Kubernetes(kubernetes::KubernetesQuery),
     /// Members that the agent knew before its last restart. They are contacted, but
-    /// [`Seeds::found`] does not count them.
+    /// [`Seeds::found`] counts only the addresses from the configured sources.
     Remembered {
         /// Their gossip addresses.
         addresses: Vec<SeedAddress>,
@@ -142,7 +142,7 @@ pub struct Discovery {
     pub seeds: watch::Receiver<BTreeSet<SocketAddr>>,
     /// Becomes true once every source has answered or [`FIRST_ROUND_TIMEOUT`] has passed.
     pub first_round: watch::Receiver<bool>,
-    /// The handle that gossip gets a clone of.
+    /// The handle through which the agent's gossip reads the addresses. Gossip gets a clone of it.
     handle: Seeds,
     tasks: JoinSet<()>,
 }
@@ -164,6 +164,7 @@ impl Discovery {
         let mut tasks = JoinSet::new();
         let pending_sources: BTreeSet<SourceId> = (0..sources.len()).map(SourceId).collect();
         // A source that is expected to find members counts as empty until it returns an address.
+        // The other sources are optional, and never count as empty.
         let (empty_sources, optional_sources) = pending_sources
             .iter()
             .copied()
@@ -239,8 +240,9 @@ struct SeedCollector {
     index: SeedIndex,
     /// The ports on which this agent listens on all of the host's addresses.
     wildcard_ports: BTreeSet<u16>,
-    /// The sources that have not sent a complete update yet: one for which all of the source's
-    /// queries were answered. `FIRST_ROUND_TIMEOUT` empties the set.
+    /// The sources for which the first round still waits. A source leaves the set with its first
+    /// update in which all its queries were answered. The set is cleared after
+    /// `FIRST_ROUND_TIMEOUT`.
     pending_sources: BTreeSet<SourceId>,
     /// Sources that are not expected to find members.
     optional_sources: BTreeSet<SourceId>,
@@ -341,9 +343,9 @@ fn remove_own_addresses(
     own_addresses
 }
 
-/// Whether an address belongs to this host, in which case the kernel chooses it as the source
-/// address for packets to itself. Binding a socket to the address would not tell, since that always
-/// succeeds if the sysctl `ip_nonlocal_bind` is set.
+/// Whether an address belongs to this host. For a packet to one of the host's own addresses, the
+/// kernel chooses that same address as the source. Binding a socket to the address would not tell,
+/// since that always succeeds if the sysctl `ip_nonlocal_bind` is set.
 fn is_local(seed: SocketAddr) -> bool {
     route::source_address(seed.ip()) == Some(seed.ip())
 }

@@ -47,7 +47,7 @@ pub(crate) async fn wait_for_first_round(discovery: &Discovery) {
         .unwrap();
 }
 
-/// Polls `condition` until it is true, such as that a fake server has received a request.
+/// Polls `condition` until it is true, for example until a fake server has received a request.
 pub(crate) async fn wait_until(condition: impl Fn() -> bool) {
     let polling = async {
         while !condition() {

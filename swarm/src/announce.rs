@@ -24,10 +24,11 @@ const PROGRESS_BALANCE_MIN: f64 = CLUSTER_BURST * 0.75;
 /// Below this balance, the chance of an announcement falls in proportion to the balance. Members
 /// would otherwise all announce at once, before they hear of each other.
 const LOW_BALANCE: f64 = CLUSTER_BURST * 0.25;
-/// A new member does not know how much of the budget the cluster has spent. In a cluster with more
-/// members than this, it charges the budget more than one event for each of its own: the number of
-/// members divided by this constant. That keeps many members that start together from each spending
-/// a whole budget. The higher cost applies for as long as an empty budget takes to refill.
+/// A new member does not know how much of the budget the cluster has spent, and starts with a full
+/// balance. Many members that start together could thus each spend a whole budget. So a new member
+/// charges each of its own events at a higher cost: the number of members divided by this constant,
+/// but at least 1. With 160 members, for example, one event costs 10. The higher cost applies for
+/// as long as an empty budget takes to refill.
 const MEMBERS_PER_COST_UNIT: f64 = 16.0;
 
 /// The sustained rate of one node, in events per second.
@@ -128,8 +129,8 @@ impl Announcer {
 
     /// Announces that this node has `quarters` (0 to 4) of a task's pieces, if the budget allows
     /// it. `last_sent_quarters` is the number in this node's last event about the task, or `None`
-    /// if the task is not announced. The completion of an announced task is announced whatever the
-    /// budget.
+    /// if the task is not announced. If the cluster has heard of this node's incomplete copy, its
+    /// completion is announced whatever the budget.
     pub fn announce(
         &mut self,
         (task, geometry, quarters): (TaskId, Geometry, u8),
@@ -150,7 +151,8 @@ impl Announcer {
                 self.push(progress, now);
             }
         } else if rng.random::<f64>() < balance / LOW_BALANCE {
-            // While the budget is low, only some members get here. See `LOW_BALANCE`.
+            // This is the task's first announcement, or a repetition without new progress. While
+            // the budget is low, only some members get here. See `LOW_BALANCE`.
             self.push(EventBody::Length { task, geometry }, now);
             self.push(progress, now);
         } else {
@@ -203,6 +205,7 @@ impl Announcer {
         match queued {
             Some(EventBody::Start { .. }) => Some(0),
             Some(EventBody::Progress { quarters, .. }) => Some(*quarters),
+            // The queued event is a `Remove`.
             Some(_) => None,
             None => last_sent_quarters,
         }
@@ -276,6 +279,8 @@ mod tests {
                 start,
             );
         }
+        // Each of the 50 tasks has queued its length and its completion. `NODE_BURST` allows half
+        // of those events at once, and the other half takes 10 s at `NODE_RATE`.
         let mut events = poll_all_events(&mut announcer, start);
         assert_eq!(events.len(), 50);
         let mut now = start;
@@ -308,6 +313,7 @@ mod tests {
             poll_all_events(&mut announcer, now),
             [EventBody::Progress { task, quarters }, removed]
         );
+        // The first announcement of task 1 and the repeated one of task 4 count as dropped.
         assert_eq!(announcer.take_dropped_count(), 2);
     }
 

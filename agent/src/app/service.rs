@@ -35,12 +35,13 @@ use crate::admin::Degradation;
 /// changed.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
-/// An attempt to leave pass-through mode delays clients. After a failed attempt, the next one waits
-/// this many times as long as the attempt took.
+/// An attempt to leave pass-through mode replaces the agent, and new clients wait meanwhile. After
+/// a failed attempt, the next one therefore waits this many times as long as the attempt took.
 const PASS_THROUGH_RETRY_DELAY_FACTOR: u32 = 10;
 
 /// How long the health checks show the failure of a successor in another container. The kubelet
-/// restarts that container within five minutes, unless the rollout of the new version was undone.
+/// restarts that container within five minutes, and another failure starts this time again. So the
+/// failure expires only if that container has stopped trying, as after a rollback.
 const CONTAINER_FAILURE_TTL: Duration = Duration::from_secs(6 * 60);
 
 /// The handlers for SIGTERM, SIGINT and SIGHUP.
@@ -111,7 +112,8 @@ impl Service {
                     None => self.begin_stop("interrupted; do that again to cut transfers"),
                 },
                 _ = self.signals.hang_up.recv(), if self.stop_deadline.is_none() => {
-                    // SIGHUP asks for a reload. A failed reload counts as a failed successor.
+                    // SIGHUP asks for a reload. A failed reload has the same health check as a
+                    // failed hot restart.
                     self.replace_agent(Degradation::Successor).await?;
                 }
                 () = sleep_until(next_poll), if self.stop_deadline.is_none() => {
@@ -178,7 +180,8 @@ impl Service {
         let hold_status = &self.agent.admin.hold;
         match watch.load_if_changed().await {
             Some(Ok(file)) => {
-                // An agent that this process starts later must not go back to the earlier entries.
+                // If this process restarts its agent, it does so from `setup`. That agent must not
+                // go back to the earlier entries of `hold`.
                 self.agent.setup.adopt_hold_entries(file);
                 hold_status.set_wanted_list(self.agent.setup.hold_list());
             }
@@ -241,7 +244,8 @@ impl Service {
             successor.send_inheritance(&self.agent.inheritance).await?;
             successor.expect_step(Step::Prepared).await?;
             let successor_start = async {
-                // If the successor has ended, the wait for its next step fails.
+                // A failure to send can be ignored: if the successor has ended, `expect_step` fails
+                // too.
                 let _ = successor.send_step(Step::Released).await;
                 successor.expect_step(Step::Started).await
             };
@@ -275,8 +279,9 @@ impl Service {
         let _ = successor.send_step(Step::Retired).await;
         // Cancelling `stopping` closes idle tunnels, so that they do not delay the exit.
         let stopping = self.agent.proxy.transfers.stopping.clone();
-        // This also tracks the agents that reloads have replaced, while they have clients. Closing
-        // it only lets `wait` return once all of them have finished.
+        // `retired_agents` also tracks the agents that earlier reloads have replaced, while they
+        // have clients. Its `close` stops none of them. It only allows `wait` to return once all of
+        // them have finished.
         let retired_agents = self.agent.setup.retired_agents.clone();
         retired_agents.spawn(self.agent.retire());
         retired_agents.close();
@@ -317,8 +322,8 @@ impl Service {
             if let Some(Ok(file)) = watch.load_if_changed().await {
                 standby.setup.adopt_hold_entries(file);
             }
-            // The next poll loads the file again, so that the new agent also learns of it if the
-            // file's list `hold` is invalid.
+            // An invalid file was ignored just now. The next poll loads the file again, so that the
+            // new agent reports its problems.
             watch.treat_file_as_changed();
         }
         self.agent = standby.restart_agent().await?;

@@ -2,8 +2,8 @@
 //! for its *successor*, which is the new agent at the same gossip address.
 //!
 //! `MemberReports`, which collects the members' health reports, also tracks their restarts. The
-//! functions here take it only to wait for successors. It is `None` if the agent runs without
-//! peers.
+//! functions here take `member_reports` only to wait for successors. That parameter is `None` if
+//! the agent runs without peers.
 
 use darter_exchange::command::{CommandReport, Commander};
 use darter_exchange::gossip::Member;
@@ -58,9 +58,9 @@ pub(super) async fn command_to_fetch(
     report
 }
 
-/// Orders `copies` nodes to keep an image pinned. After a failure the order is repeated if a new
-/// member, such as a successor, has appeared meanwhile. It is not repeated if a later order to keep
-/// or release the image has superseded it.
+/// Commands `copies` nodes to keep an image pinned. After a failure the command is repeated if a
+/// new member, such as a successor, has appeared meanwhile. It is not repeated if a later command
+/// to keep or release the image has superseded it.
 pub(super) async fn keep(
     images: &Images,
     member_reports: Option<&MemberReports>,
@@ -72,23 +72,23 @@ pub(super) async fn keep(
     };
     for _ in 0..REPEATS_MAX {
         // This waits until no restart is in progress, and returns all members, not only successors.
-        let roster_before = restarts.wait_for_successors().await;
+        let members_before = restarts.wait_for_successors().await;
         let Err(error) = images.keep(name, copies).await else {
             return Ok(());
         };
         if let KeepError::Unanswered { silent, .. } = &error {
             // Members that did not answer may be restarting, so this waits for their successors.
-            let silent = roster_before
+            let silent = members_before
                 .other_members
                 .values()
                 .filter(|member| silent.contains(&member.peer_address));
             wait_for_successors_of(member_reports, silent.copied().collect()).await;
         }
-        let roster_after = restarts.wait_for_successors().await;
-        let has_newcomer = roster_after
+        let members_after = restarts.wait_for_successors().await;
+        let has_newcomer = members_after
             .other_members
             .keys()
-            .any(|id| !roster_before.other_members.contains_key(id));
+            .any(|id| !members_before.other_members.contains_key(id));
         if !has_newcomer || matches!(error, KeepError::Superseded(_)) {
             return Err(error);
         }

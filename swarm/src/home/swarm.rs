@@ -47,9 +47,8 @@ pub const MEMBERS_MAX: usize = 16_384;
 /// cluster.
 pub const ADVERTISERS_MAX: usize = 3;
 
-/// The home's memory per piece, excluding the members' bitmaps: its holder count, its fetch time
-/// and the time at which another home said that its own members have or are fetching the piece
-/// (`bridge`).
+/// The home's memory per piece, excluding the members' bitmaps. It covers the piece's holder count,
+/// its fetch time, and the time at which another home of the task has claimed it (`bridge`).
 const MEMORY_BYTES_PER_PIECE: usize = 36;
 
 /// The home's memory per member, excluding its bitmap. Most of it is neighbour ids.
@@ -73,7 +72,8 @@ pub struct Swarm {
     leases: Leases,
     introductions: Introductions,
     zones: Zones,
-    /// Members with complaints against them. Only these few can be banned or distrusted (`blame`).
+    /// Members with complaints against them. Only these few can be banned, or hidden from a
+    /// complainant (`blame`).
     blamed: BTreeSet<NodeId>,
     pauses: Pauses,
     other_homes: OtherHomes,
@@ -105,12 +105,12 @@ struct MemberState {
     /// When the member was last sent its full neighbour list.
     neighbours_sent_at: Option<Instant>,
     /// Whether the member has registered since this process last stalled (`handle_stall`). Without
-    /// any stall, it says whether the member has registered at all. A holder that `learn_holder`
-    /// adds has not.
+    /// any stall, it says whether the member has registered at all. It is false for a holder that
+    /// only `learn_holder` has added.
     has_registered_since_stall: bool,
     /// The member's last observed sign of life.
     last_seen: Option<Instant>,
-    /// The piece that the member reports as offered by a peer but not delivered, and when the
+    /// The member's urgent piece, if the member reports that no neighbour delivers it, and when the
     /// member first reported that.
     overdue: Option<(PieceIndex, Instant)>,
     /// Complaints against this member, by complainant.
@@ -233,9 +233,9 @@ impl Swarm {
             return Err(TrackerError::Overloaded);
         }
         // If the first member to register has had another home (`moved`), other members may have
-        // pieces that this home does not know of. A deferral that ends `now` defers no lease. It
-        // only lifts the rule that the first fetcher gets the first piece before any other run
-        // starts (`is_first_fetcher_alone`).
+        // pieces that this home does not know of. Normally, no other run starts until the first
+        // fetcher has the first piece (`is_first_fetcher_alone`). Any value in
+        // `leasing_deferred_until` lifts that rule, and the value `now` defers no lease.
         if request.moved
             && !self
                 .members
@@ -345,6 +345,7 @@ impl Swarm {
             return Ok(PullPieceResponse::Finish { geometry });
         }
         self.detect_withholding(from, request, now);
+        // These are not named to the caller: itself, those that have failed it, and banned members.
         let hidden_members = self.members_hidden_from(from, now);
         if let Some(member) = self.members.get_mut(&from) {
             member.may_pull_partially =
@@ -359,6 +360,8 @@ impl Swarm {
         {
             return Ok(PullPieceResponse::Pieces(notice));
         }
+        // A member whose neighbours are slow first tries a holder in another zone, before it gets
+        // an upstream trial.
         if let Some(zone_request) = &zone_request
             && let Some(source) = self.escape_slow_zone(zone_request, rng)
         {
@@ -450,7 +453,7 @@ impl Swarm {
         self.leases.expire(now);
         self.mark_alive(from, now);
         let Added(pause) = request.pause;
-        // This renews the lease. It is `None` if the report names no lease.
+        // This also renews the lease. The result is `None` if the report names no lease.
         let is_lease_valid = request
             .lease
             .map(|lease| self.leases.renew(lease, from, now).is_some());
@@ -482,7 +485,8 @@ impl Swarm {
             }
             _ => self.pauses.clear_preparing(from),
         }
-        // Cap the list at the piece count. Otherwise a repetitive list could monopolize this home.
+        // A report could list the same run many times. To bound the work, at most as many pieces
+        // are handled as the blob has.
         let pieces = request
             .pieces
             .iter()
@@ -581,8 +585,8 @@ impl Swarm {
         at.is_some_and(|at| at <= then)
     }
 
-    /// Records whether `node` reports `piece`, for which its reader waits, as overdue. If it does,
-    /// returns when it first did.
+    /// Records whether `node`'s urgent `piece` is *overdue*: `node` reports that no neighbour
+    /// delivers it. If so, returns the time of `node`'s first such report for this piece.
     pub(super) fn record_overdue(
         &mut self,
         node: NodeId,
@@ -694,6 +698,7 @@ impl Swarm {
             if let Some(at) = self.fetched_at(piece)
                 && self.holder_counts[piece.0 as usize] == 2
             {
+                // This is a moving average, in which the new sample has a weight of 1/8.
                 self.spread_time = (self.spread_time * 7 + now.saturating_duration_since(at)) / 8;
             }
             self.leases.record_piece(piece, node, now);
@@ -721,8 +726,8 @@ impl Swarm {
     /// The time after which a piece counts as deliberately withheld by its fetcher, if a reader
     /// waits for it and only its fetcher holds it. An honest sender may serve
     /// `PIECES_SERVED_AHEAD_MAX` other pieces first, each of which takes about `spread_time`. That
-    /// number is halved, because such a piece spreads sooner than others: the fetcher suggests it
-    /// with every turn that it gives a peer.
+    /// number is halved, because a piece with one holder spreads sooner than others: with each turn
+    /// that the fetcher gives a peer, it suggests a piece that no neighbour has.
     pub(super) fn withhold_timeout(&self) -> Duration {
         self.tuning
             .withhold_timeout_min

@@ -59,8 +59,8 @@ struct RunningSearch {
     answers_awaited_until: Instant,
     /// Until this time, leases wait for a member that is verifying its runtime's copy.
     verification_awaited_until: Instant,
-    /// Whether the registry seems to have failed during the search. Only a holder that answers late
-    /// can then supply the blob, so leases wait longer.
+    /// Whether the registry seems to have failed during the search. A new lease would probably fail
+    /// too, so leases wait longer, in case a holder answers late.
     has_registry_failed: bool,
 }
 
@@ -71,8 +71,9 @@ struct RecentSearch {
     /// Until this time, a member counts as fetching the task from the registry. A search preceded
     /// its lease, so no further search is needed meanwhile.
     fetching_until: Instant,
-    /// Each search's result stays valid twice as long as the one before, up to
-    /// `times::FORGET_AFTER`. That bounds the cost of a task that stays unavailable.
+    /// The number of finished searches for the task since the members last changed. Each result
+    /// stays valid twice as long as the one before, up to `times::FORGET_AFTER`. So a task that no
+    /// member has causes ever fewer searches.
     consecutive_searches: u32,
     /// Whether, since the last search began, the home has forgotten a member that may still hold
     /// pieces.
@@ -118,7 +119,7 @@ impl Searches {
     }
 
     /// Like [`Self::invalidate_result`], for each task of which a departed member held some pieces.
-    /// The member may return with them under another id.
+    /// That member's agent may restart, and rejoin under a new id with those pieces in its cache.
     pub(super) fn invalidate_results_where(&mut self, was_partly_held: impl Fn(&TaskId) -> bool) {
         for (task, recent) in &mut self.recent {
             recent.is_outdated |= was_partly_held(task);
@@ -173,9 +174,9 @@ impl Searches {
         if let Some(recent) = self.get_or_create_recent(task, now) {
             recent.fetching_until = now + times::GONE;
         }
-        // The member may be fetching under the lease of an earlier home that went silent. If leases
-        // went on waiting for the answers, the member would get no new lease. That would only
-        // interrupt its download, so the wait ends now.
+        // A search may be running although a member is already fetching, for example under the
+        // lease of an earlier home that went silent. Holding that member's next lease back would
+        // only interrupt its download, so leases stop waiting for the search's answers.
         if let Some(search) = self.running.get_mut(&task) {
             search.answers_awaited_until = now;
         }
@@ -189,7 +190,9 @@ impl Searches {
         }
     }
 
-    /// Handles a change of the members. All results expire, because a new member may hold anything.
+    /// Handles a change of the cluster's members. All results expire, because a new member may hold
+    /// any task.
+    ///
     /// A task that a member is fetching still gets no new search.
     pub(super) fn handle_membership_change(&mut self, now: Instant) {
         for recent in self.recent.values_mut() {

@@ -48,7 +48,8 @@ impl Downloader {
             .iter()
             .filter_map(|range| self.clamp_range(*range))
             .collect();
-        // The ranges may repeat each other, so at most as many pieces are handled as the blob has.
+        // A peer could list the same range many times. To bound the work, at most as many pieces
+        // are handled as the blob has.
         let piece_count = self.geometry.pieces() as usize;
         self.record_offers(
             peer,
@@ -59,8 +60,9 @@ impl Downloader {
         );
         // This is by far the most common event, so it avoids `advance`, which goes over the task's
         // whole state. The event can have two effects. It can trigger a turn request to this
-        // neighbour. Or it can show that the neighbour has taken a piece that this node has fetched
-        // from the upstream and was waiting to upload. Only the second effect needs `advance`.
+        // neighbour. Or it can let this node fetch more: pieces from the upstream that a neighbour
+        // still lacks can keep the node from fetching, and the neighbour may now have them. Only
+        // the second effect needs `advance`.
         if self.upstream_runs.has_pieces_awaiting_upload() {
             self.advance(now);
         } else {
@@ -85,7 +87,8 @@ impl Downloader {
         self.advance(now);
     }
 
-    /// Handles a failed connection attempt. The peer is backed off and reported to the home.
+    /// Handles a failed connection attempt. This node avoids the peer for a while, and reports it
+    /// to the home.
     pub fn handle_unreachable(&mut self, peer: NodeId, now: Instant) {
         self.forget_offers(peer);
         if let Some(neighbour) = self.neighbours.get_mut(&peer) {
@@ -119,15 +122,15 @@ impl Downloader {
     }
 
     /// Treats the holders that the home has named as if they had offered the pieces that it lists
-    /// for them. A piece is thus requested even if its announcement was lost. If the peer lacks it,
-    /// the home is notified and stops listing that peer.
+    /// for them. A piece is thus requested even if the holder's own offer was lost. If the holder
+    /// lacks the piece, the home is notified and stops listing it for that piece.
     ///
     /// An *exporter*, which is a holder in another zone, gets no session. So this node knows only
     /// those of its pieces that the home has told it to import. The home *marks* an exporter by
     /// listing it with an empty range.
     pub(crate) fn add_holders_named_by_home(&mut self, sources: &[PieceSource], now: Instant) {
-        // With a lone mark, the home only says that another zone pulls the task too
-        // (`import_mark::without_pieces`). That has taken the place of the holders or the lease
+        // If `sources` is just one mark, the home only says that another zone pulls the task too
+        // (`import_mark::without_pieces`). Such a response has neither the holders nor the lease
         // that this node asked for, so the node asks again at once.
         if matches!(sources, [mark] if mark.pieces.count == 0) {
             self.link.pull_piece_calls.is_due_at_once = true;
@@ -149,8 +152,8 @@ impl Downloader {
         }
     }
 
-    /// Makes `peer` a neighbour. If there are `neighbours_max` already, it replaces one that can be
-    /// dropped at no cost. Returns `false` if there is no such neighbour.
+    /// Makes `peer` a neighbour. If there are `neighbours_max` already, `peer` replaces one that
+    /// can be dropped at no cost. Returns `false` if there is no room and none can be dropped.
     fn add_neighbour(&mut self, peer: NodeId, neighbours_max: usize, now: Instant) -> bool {
         if !self.neighbours.contains_key(&peer) {
             if self.neighbours.len() >= neighbours_max {
@@ -182,8 +185,8 @@ impl Downloader {
         for piece in pieces {
             if neighbour.record_offer(piece) {
                 self.pieces.add_offer(piece);
-                // This node's uploads favour the pieces that no neighbour has, and this is no
-                // longer one of them.
+                // This node's uploads favour the pieces that no neighbour has. `piece` is no longer
+                // one of them.
                 self.upstream_runs.mark_shared(piece);
             }
         }

@@ -48,8 +48,8 @@ async fn lookup_ipv4(host: String, port: u16) -> io::Result<Vec<SocketAddr>> {
 /// `both_families`.
 ///
 /// `is_reachable` says whether this host has a network route to any of the addresses from `ipv4`.
-/// If it has none, the function still waits for `both_families`, since this host may only have
-/// IPv6.
+/// If it has none, this host may only have IPv6. The result of `ipv4` is then used only if
+/// `both_families` fails.
 async fn with_ipv4_fallback<T>(
     both_families: impl Future<Output = io::Result<T>>,
     ipv4: impl Future<Output = io::Result<T>>,
@@ -86,7 +86,8 @@ mod tests {
             sleep(Duration::from_secs(seconds)).await;
             result.map_err(io::Error::other)
         };
-        // Each pair has the seconds until a result, and that result.
+        // Each pair has the seconds until a result, and that result. A lookup's seconds count from
+        // its own start. The result "no route" stands for addresses that this host cannot reach.
         for (both_families, ipv4, expected) in [
             ((0, Ok("all")), (0, Ok("ipv4")), (0, Ok("all"))),
             ((0, Err("refused")), (0, Ok("ipv4")), (0, Ok("ipv4"))),

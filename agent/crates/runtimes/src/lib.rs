@@ -10,7 +10,8 @@
 //! runtime from an init container. They skip the probe, and when one registry cannot be configured,
 //! they still configure the others.
 //!
-//! In this crate, a *run* is one invocation of this command.
+//! In this crate, a *run* is one invocation of this command. *The probe* is the second step above,
+//! and the *connection test* is the fourth.
 //!
 //! Restarting the runtime is left to the operator, because it stops containers on some hosts.
 
@@ -82,8 +83,7 @@ pub use root::locate_below;
 use setup::{RuntimePlan, RuntimeSetup};
 
 /// Printed when containerd's files have changed and its connection to the agent has been tested.
-/// This command leaves the tip's settings to the operator, because they need a restart of
-/// containerd.
+/// This command does not apply the tip itself, because that needs a restart of containerd.
 const UNPACKING_TIP: &str = "Tip: igzip and containerd's max_concurrent_unpacks shorten pulls \
     further. See \"Faster unpacking\" in docs/runtimes.md.";
 
@@ -155,10 +155,14 @@ fn undo(args: &NodeConfigureArgs, config: Option<&Config>) -> anyhow::Result<()>
 }
 
 /// Returns the path of the file that lists the imported CAs (see `tls`). The agent looks for that
-/// file beside its configuration file and in its cache directory. The cache is chosen if the
-/// configuration file lies outside `--root`, because the files beside it may then belong to the
-/// agent of the machine on which this command runs. Returns `None` if the working directory is
-/// unknown, or if the cache is chosen and `config` is `None`.
+/// file beside its configuration file and in its cache directory. The first place is the usual one.
+///
+/// With `--root`, this command configures another file system than its own. A configuration file
+/// outside that file system may belong to another agent, which must not get the CAs. The path is
+/// then in the cache directory below `--root`.
+///
+/// Returns `None` if the working directory is unknown, or if the cache directory is needed and
+/// `config` is `None`.
 fn imported_ca_file(args: &NodeConfigureArgs, config: Option<&Config>) -> Option<PathBuf> {
     let root = FsRoot::new(&args.root);
     let absolute = |path| std::path::absolute(path).ok();
@@ -210,10 +214,13 @@ async fn connect_runtime(args: &NodeConfigureArgs, config: Config) -> anyhow::Re
     let earlier_cas = tls::import_cas(&cas_file, args.runtime, cas, &mut notes);
     let changes_runtime_files = plan.files.iter().any(|file| file.needs_writing);
     let changes_anything = earlier_cas.is_some() || changes_runtime_files;
+    // The runtime has a client certificate that the agent lacks. The probe then runs even if
+    // nothing changes, because it shows whether the registry requires that certificate.
     let may_lack_client_certificate = !certificate_warnings.is_empty() && !args.force;
     if changes_anything && args.force {
         print_error("WARNING: --force skips the probe; pulls may fail if the agent does not work");
     } else if changes_anything || args.probe.is_some() || may_lack_client_certificate {
+        // This loads the CAs that were just saved.
         setup.config = setup.config.reload_files()?;
         let has_new_cas = earlier_cas.is_some();
         let mut probe_result = probe::run(&setup, has_new_cas).await;
@@ -222,8 +229,8 @@ async fn connect_runtime(args: &NodeConfigureArgs, config: Config) -> anyhow::Re
                 // The command is about to fail, so it puts the earlier CAs back.
                 tls::save_imported_cas(&cas_file, args.runtime, earlier)?;
             } else {
-                // The runtime's files already name the agent, so failing here would not keep any
-                // pull away from it.
+                // Only the CAs have changed. The runtime's files already name the agent, so failing
+                // here would not protect any pull from a broken agent.
                 print_error(&format!("WARNING: the probe failed: {error:#}"));
                 probe_result = Ok(Vec::new());
             }
@@ -251,8 +258,8 @@ async fn connect_runtime(args: &NodeConfigureArgs, config: Config) -> anyhow::Re
         print_error(note);
     }
     let connection_test = connection::test(&setup, &plan).await;
-    // If the test has run, the remedies of its problems are all the steps that remain. An empty
-    // text keeps `report_lines` from adding the runtime's usual next step.
+    // If the test has run, its problems say all that the operator still has to do. An empty text
+    // keeps `report_lines` from adding the runtime's usual next step, such as a restart.
     let next_steps = if connection_test.is_tested {
         Some(String::new())
     } else {
@@ -271,7 +278,7 @@ async fn connect_runtime(args: &NodeConfigureArgs, config: Config) -> anyhow::Re
         ));
     }
     let mut problems = [plan.problems, connection_test.problems].concat();
-    // A problem is left out if the report already has its remedy.
+    // A problem is not printed if the lines so far already have its remedy.
     let report = lines.join("\n");
     let unreported = problems
         .iter()
@@ -298,8 +305,8 @@ fn plan_changes(setup: &mut RuntimeSetup<'_>) -> anyhow::Result<(RuntimePlan, Ch
     Ok((plan, record))
 }
 
-/// Writes the files of `plan`, and returns the outcome for each of them, and for each file that was
-/// removed.
+/// Writes the files of `plan`. Returns the outcome, such as `unchanged`, for each of them, and for
+/// each file that was removed.
 fn write_files(
     setup: &RuntimeSetup<'_>,
     plan: &mut RuntimePlan,
@@ -310,15 +317,15 @@ fn write_files(
     let mut file_outcomes = Vec::new();
     if setup.removes_proxy_drop_in() {
         // An earlier run has made the agent CRI-O's proxy with a systemd drop-in, and
-        // `--mirrors-only` now removes it. If that file has been edited, it cannot be removed, and
-        // `undo_except` fails without restoring any file. A partial undo would leave CRI-O with the
-        // proxy but without the agent's CA, and its pulls would fail.
+        // `--mirrors-only` now undoes every earlier change that the plan does not need. If somebody
+        // has edited the drop-in, `undo_except` fails without restoring any file. A partial undo
+        // would leave CRI-O with the proxy but without the agent's CA, and its pulls would fail.
         file_outcomes = record::undo_except(root, runtime, &plan.files)?;
         record = ChangeRecord::load(root, runtime)?;
         record.mark_and_record_changes(root, &mut plan.files)?;
     }
-    // A record without the drop-in tells the next run that CRI-O is to use the agent only as a
-    // mirror, and not as its proxy. So a record is saved even if no file changes.
+    // A run that finds no record makes the agent CRI-O's proxy if it can. If a record exists and
+    // lacks the drop-in, the agent stays a mirror. So a record is saved even if no file changes.
     if setup.args.mirrors_only && !record.exists() {
         record.save(root, runtime)?;
     }
@@ -402,7 +409,7 @@ fn report_lines(
     }
     let mut lines: Vec<String> = file_outcomes
         .iter()
-        .map(|(path, result)| format!("{result} {}", path.display()))
+        .map(|(path, outcome)| format!("{outcome} {}", path.display()))
         .collect();
     if !instructions.is_empty() {
         lines.push(instructions);

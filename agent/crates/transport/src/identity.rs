@@ -13,9 +13,9 @@ use x509_parser::der_parser::oid::Oid;
 use x509_parser::oid_registry::OID_SIG_ED25519;
 use x509_parser::prelude::{FromDer, X509Certificate};
 
-/// The extension's OID. darter has no Private Enterprise Number from IANA, so it borrows the one
-/// that RFC 5612 reserves for documentation. Only agents that speak darter's ALPN protocol ever see
-/// it.
+/// The extension's OID. darter has no Private Enterprise Number from IANA, so the OID is below
+/// 32473, the number that RFC 5612 reserves for documentation. That confuses no other program,
+/// since only agents that speak darter's ALPN protocol ever see the certificate.
 const MEMBERSHIP_OID: [u64; 9] = [1, 3, 6, 1, 4, 1, 32473, 68, 1];
 
 /// The DER tag of an octet string, the type of the extension's content.
@@ -40,7 +40,7 @@ pub struct CertifyError;
 /// The reason a certificate was rejected. A retry with the same certificate cannot help.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum CertificateRefusal {
-    /// It is missing, it is not an X.509 certificate, or it came with a chain.
+    /// The certificate is missing, it is not an X.509 certificate, or it came with a chain.
     #[error("the certificate cannot be read")]
     Unreadable,
     /// Its key is not an Ed25519 key.
@@ -52,7 +52,7 @@ pub enum CertificateRefusal {
     /// Its membership tag was not made with a secret of this cluster for this key and epoch.
     #[error("the certificate's bearer is not a member of the cluster")]
     NotAMember,
-    /// The bearer is a member, but not the one that was dialled. Another agent has taken the
+    /// The peer is a member, but not the one that was dialled. Another agent has taken the
     /// address, or the agent there has restarted, which gives it a new id.
     #[error("{found} answered where {expected} was expected")]
     WrongMember {
@@ -199,6 +199,9 @@ mod tests {
     use super::*;
 
     const EPOCH: u64 = 77;
+    /// The random bytes from which the keys of two nodes are made.
+    const KEY_BYTES: [u8; 32] = [9; 32];
+    const OTHER_KEY_BYTES: [u8; 32] = [8; 32];
 
     fn cluster_keys(secret_byte: u8) -> ClusterKeys {
         ClusterKeys::new("lab", &[[secret_byte; 32]]).unwrap()
@@ -206,7 +209,7 @@ mod tests {
 
     #[test]
     fn certificate_identifies_its_node() {
-        let node = NodeKey::new(&cluster_keys(1), &[9; 32], EPOCH).unwrap();
+        let node = NodeKey::new(&cluster_keys(1), &KEY_BYTES, EPOCH).unwrap();
         let credentials = certify(&node).unwrap();
         assert_eq!(
             verify_member(&cluster_keys(1), &credentials.certificate, &[]),
@@ -221,8 +224,8 @@ mod tests {
     #[test]
     fn tag_is_bound_to_key_and_epoch() {
         let cluster_keys = cluster_keys(1);
-        let node = NodeKey::new(&cluster_keys, &[9; 32], EPOCH).unwrap();
-        let other = NodeKey::new(&cluster_keys, &[8; 32], EPOCH).unwrap();
+        let node = NodeKey::new(&cluster_keys, &KEY_BYTES, EPOCH).unwrap();
+        let other = NodeKey::new(&cluster_keys, &OTHER_KEY_BYTES, EPOCH).unwrap();
         let forged = forge::with_tag_of(&other, &node.signer());
         assert_eq!(
             verify_member(&cluster_keys, &forged.certificate, &[]),
@@ -244,20 +247,21 @@ mod tests {
     #[test]
     fn rejects_malformed_certificates_and_those_without_the_extension() {
         let cluster_keys = cluster_keys(1);
-        let node = NodeKey::new(&cluster_keys, &[9; 32], EPOCH).unwrap();
+        let node = NodeKey::new(&cluster_keys, &KEY_BYTES, EPOCH).unwrap();
         let good = certify(&node).unwrap().certificate;
         let chain = [good.clone()];
         assert_eq!(
             verify_member(&cluster_keys, &good, &chain),
             Err(CertificateRefusal::Unreadable)
         );
-        let mut extended = good.to_vec();
-        extended.push(0);
+        let mut with_trailing_byte = good.to_vec();
+        with_trailing_byte.push(0);
         for bytes in [
             vec![],
+            // Only the DER tag of a sequence, with which a certificate begins.
             vec![0x30],
             good[..good.len() - 1].to_vec(),
-            extended,
+            with_trailing_byte,
         ] {
             assert_eq!(
                 verify_member(&cluster_keys, &CertificateDer::from(bytes), &[]),

@@ -29,8 +29,9 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 const GENERATED_IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 
 impl Upstream {
-    /// Fetches `bytes` of a blob that is `length` bytes long. Waits for a slot if too many fetches
-    /// with the client's credentials are in progress in this repository (module `limit`).
+    /// Fetches the range `bytes` of a blob that is `length` bytes long. Each fetch takes a *slot*,
+    /// of which there is a fixed number per repository and credentials (module `limit`). It waits
+    /// if none is free.
     pub async fn fetch(
         &self,
         request: &UpstreamRequest,
@@ -52,10 +53,10 @@ impl Upstream {
         Ok(self.limits.acquire_fetch(&target, credential).await)
     }
 
-    /// Fetches bytes that a response to a client is waiting for, or a probe. Unlike `fetch`, it
-    /// does not wait for a slot, because the agent may read the bodies of other fetches slowly on
-    /// purpose, so that their slots stay taken for long. Such fetches are bounded by the number of
-    /// responses to clients.
+    /// Like [`Self::fetch`], but takes no slot. This is for a probe, and for bytes that a client is
+    /// waiting for. Those must not queue behind other fetches, such as prefetches, which may keep
+    /// their slots for a long time. The number of responses to clients bounds the number of fetches
+    /// without a slot.
     pub async fn fetch_without_slot(
         &self,
         request: &UpstreamRequest,
@@ -67,8 +68,9 @@ impl Upstream {
                 "the requested range is outside the blob",
             ));
         }
-        // With `WithRange`, the client's signature covers its `Range` header. The blob is then that
-        // range, and can only be fetched whole.
+        // With `WithRange`, the client's S3 signature covers its `Range` header, so the agent
+        // cannot ask for any other range. The blob is then the client's range of the file, and can
+        // only be fetched whole.
         if request.verbatim == Some(VerbatimHeaders::WithRange) && bytes != (0..length) {
             return Err(UpstreamError::RangeNotServed);
         }
@@ -79,7 +81,8 @@ impl Upstream {
             }
             None => (bytes, length),
         };
-        // This is `Some` if the request goes straight to the target of a cached redirect.
+        // If the request goes straight to the target of a cached redirect, this is the time at
+        // which the upstream sent that redirect.
         let redirected_at = self.redirects.get(request).map(|(_, at)| at);
         let followed = match request.verbatim {
             Some(verbatim) => {
@@ -90,8 +93,8 @@ impl Upstream {
         let response = followed.require_success(request).await?;
         check_range_response(&response, &bytes, length)?;
         // A request to a cached redirect target does not reach the upstream, and so does not show
-        // that the client still has access. The grant therefore dates from the redirect. The proxy
-        // reads `last_granted_at` as the time of a file's last grant.
+        // that the client still has access. The grant therefore dates from the redirect. While the
+        // time in `last_granted_at` is recent, the proxy serves the file without a new check.
         let granted_at = redirected_at.unwrap_or_else(Instant::now);
         if self
             .last_granted_at
@@ -137,15 +140,15 @@ impl Upstream {
         })
     }
 
-    /// Wraps a response whose body must have `remaining` bytes, if that is known.
-    fn range_body(&self, response: Response<Incoming>, remaining: Option<u64>) -> RangeBody {
+    /// Wraps a response. Reading its body fails unless it has `expected_length`, if that is known.
+    fn range_body(&self, response: Response<Incoming>, expected_length: Option<u64>) -> RangeBody {
         let received_bytes_metric = self.metrics.registry_bytes.clone();
         RangeBody {
             checksum: Checksum::from_response(response.headers())
                 .filter(|_| response.status() == StatusCode::OK),
             body: response.into_body(),
             buffered: Bytes::new(),
-            remaining,
+            remaining: expected_length,
             idle_timeout: IDLE_TIMEOUT,
             received_bytes_metric,
             _permit: None,
@@ -181,8 +184,8 @@ impl FollowedResponse {
                     response: Some(Box::new(buffer_response(self.response).await)),
                 }
             }
-            // The agent requests only the first byte, or ranges within the stated length. So a 416
-            // means that the registry serves no ranges, or that the blob is empty and has none.
+            // The agent requests only the first byte, or ranges within the blob's known length. So
+            // a 416 means that the registry serves no ranges, or that the blob is empty.
             _ if status == StatusCode::RANGE_NOT_SATISFIABLE => UpstreamError::RangeNotServed,
             Some(ErrorClass::Refused) => UpstreamError::Refused {
                 by_requested_server: self.by_requested_server,

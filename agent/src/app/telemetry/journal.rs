@@ -22,18 +22,19 @@ pub fn receives_stderr() -> bool {
     let stderr = rustix::fs::fstat(io::stderr()).ok();
     stream
         .zip(stderr)
-        .is_some_and(|(stream, stderr)| names_file(&stream, stderr.st_dev, stderr.st_ino))
+        .is_some_and(|(stream, stderr)| is_device_and_inode(&stream, stderr.st_dev, stderr.st_ino))
 }
 
 /// Returns whether `journal_stream`, the value of `JOURNAL_STREAM`, is `<device>:<inode>`.
-fn names_file(journal_stream: &str, device: u64, inode: u64) -> bool {
+fn is_device_and_inode(journal_stream: &str, device: u64, inode: u64) -> bool {
     let Some((named_device, named_inode)) = journal_stream.split_once(':') else {
         return false;
     };
     named_device.parse() == Ok(device) && named_inode.parse() == Ok(inode)
 }
 
-/// Formats a fatal message for stderr, so that the journal records each line as an error.
+/// Formats a fatal message for stderr. If stderr goes to the journal, each line gets the priority
+/// of an error.
 #[must_use]
 pub fn format_fatal(text: &str) -> String {
     if receives_stderr() {
@@ -83,7 +84,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_named_stream_is_the_journal() {
+    fn journal_stream_must_match_both_the_device_and_the_inode() {
         let device = 8;
         let inode = 22;
         for (stream, expected) in [
@@ -95,7 +96,11 @@ mod tests {
             ("8:22:1", false),
             (":", false),
         ] {
-            assert_eq!(names_file(stream, device, inode), expected, "{stream}");
+            assert_eq!(
+                is_device_and_inode(stream, device, inode),
+                expected,
+                "{stream}"
+            );
         }
     }
 

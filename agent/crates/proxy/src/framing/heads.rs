@@ -22,8 +22,9 @@ pub(crate) const HEADERS_MAX: usize = 100;
 /// 8 KiB occur in practice.
 pub(crate) const HEADER_BYTES_MAX: usize = 32 * 1024;
 
-/// Whether a connection has sent a head with both a length and a transfer coding. Valid requests
-/// that arrived in the same read as that head are refused too.
+/// Whether a connection has sent a head with both a length and a transfer coding. The flag is set
+/// as soon as that head is read, and does not say which request it belongs to. So valid requests
+/// that arrived in the same read are refused too.
 #[derive(Clone, Default)]
 pub(crate) struct AmbiguousFraming {
     seen: Arc<AtomicBool>,
@@ -154,7 +155,7 @@ mod tests {
 
     const GET: &str = "GET / HTTP/1.1\r\nhost: h\r\n\r\n";
     /// A head that frames its body twice: by a transfer coding and by a length.
-    const TWICE: &str = "POST / HTTP/1.1\r\nTransfer-encoding: x\r\ncontent-LENGTH: y\r\n\r\n";
+    const AMBIGUOUS: &str = "POST / HTTP/1.1\r\nTransfer-encoding: x\r\ncontent-LENGTH: y\r\n\r\n";
 
     /// Feeds `text` to a scanner in chunks of `step` bytes.
     fn is_ambiguity_detected(text: &str, step: usize) -> bool {
@@ -167,43 +168,44 @@ mod tests {
 
     #[test]
     fn ambiguous_framing_is_detected_in_any_head() {
-        // Here `TWICE` is only the body of another request.
-        let body = format!(
-            "POST / HTTP/1.1\r\ncontent-length: {}\r\n\r\n{TWICE}",
-            TWICE.len()
+        // Here `AMBIGUOUS` is only the body of another request.
+        let as_body = format!(
+            "POST / HTTP/1.1\r\ncontent-length: {}\r\n\r\n{AMBIGUOUS}",
+            AMBIGUOUS.len()
         );
-        let chunked = format!("POST / HTTP/1.1\r\ntransfer-encoding: chunked\r\n\r\n{TWICE}");
-        let long = format!(
-            "GET / HTTP/1.1\r\nx: {}\r\n\r\n{TWICE}",
+        let after_chunked =
+            format!("POST / HTTP/1.1\r\ntransfer-encoding: chunked\r\n\r\n{AMBIGUOUS}");
+        let after_long_head = format!(
+            "GET / HTTP/1.1\r\nx: {}\r\n\r\n{AMBIGUOUS}",
             "x".repeat(HEADER_BYTES_MAX)
         );
         let cases = [
-            (TWICE.to_owned(), true),
-            (TWICE.replace("\r\n", "\n"), true),
-            (format!("\r\n\r\n{TWICE}"), true),
-            (format!("{GET}{GET}{TWICE}"), true),
-            (format!("{body}{TWICE}"), true),
+            (AMBIGUOUS.to_owned(), true),
+            (AMBIGUOUS.replace("\r\n", "\n"), true),
+            (format!("\r\n\r\n{AMBIGUOUS}"), true),
+            (format!("{GET}{GET}{AMBIGUOUS}"), true),
+            (format!("{as_body}{AMBIGUOUS}"), true),
             (
-                format!("POST / HTTP/1.1\r\ncontent-length: 0\r\n\r\n{TWICE}"),
+                format!("POST / HTTP/1.1\r\ncontent-length: 0\r\n\r\n{AMBIGUOUS}"),
                 true,
             ),
             (GET.to_owned(), false),
-            (body, false),
+            (as_body, false),
             // Scanning stops at a chunked request, which is the last on its connection.
-            (chunked, false),
-            // hyper rejects these.
-            (format!("no request\r\n\r\n{TWICE}"), false),
+            (after_chunked, false),
+            // hyper rejects the first request of these, and so never gets to the second.
+            (format!("no request\r\n\r\n{AMBIGUOUS}"), false),
             (
-                format!("POST / HTTP/1.1\r\ncontent-length: +5\r\n\r\n{TWICE}"),
+                format!("POST / HTTP/1.1\r\ncontent-length: +5\r\n\r\n{AMBIGUOUS}"),
                 false,
             ),
-            (long, false),
+            (after_long_head, false),
         ];
         for step in [1, 2, 3, 7, 64, 1 << 20] {
-            for (text, is_expected) in &cases {
+            for (text, expected) in &cases {
                 assert_eq!(
                     is_ambiguity_detected(text, step),
-                    *is_expected,
+                    *expected,
                     "{step} bytes at a time: {text}"
                 );
             }

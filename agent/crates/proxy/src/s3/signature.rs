@@ -77,7 +77,7 @@ impl<'a> Signature<'a> {
     }
 
     fn from_url(url: &Uri) -> Option<Self> {
-        let seconds_in = |name| {
+        let duration_parameter = |name| {
             Some(Duration::from_secs(
                 query_parameter(url, name)?.parse().ok()?,
             ))
@@ -85,9 +85,9 @@ impl<'a> Signature<'a> {
         let expiry = match query_parameter(url, "X-Amz-SignedHeaders") {
             Some(header_list) if lists_range_header(&header_list) => return None,
             Some(_) => parse_date(&query_parameter(url, "X-Amz-Date")?)?
-                .checked_add(seconds_in("X-Amz-Expires")?),
+                .checked_add(duration_parameter("X-Amz-Expires")?),
             // A signature of version 2 has an absolute expiry.
-            None => SystemTime::UNIX_EPOCH.checked_add(seconds_in("Expires")?),
+            None => SystemTime::UNIX_EPOCH.checked_add(duration_parameter("Expires")?),
         };
         Some(Self {
             expiry: Some(expiry?),
@@ -111,8 +111,8 @@ pub(crate) fn is_signed_in_authorization(headers: &HeaderMap) -> bool {
     authorization.is_some_and(|value| value.starts_with(b"AWS4-") || value.starts_with(b"AWS "))
 }
 
-/// Returns the headers that a signature of version 4 covers. It reads both S3's and Google Cloud
-/// Storage's spelling of that list.
+/// Returns the headers that a signature of version 4 covers. Their names are in `Authorization`, or
+/// in the query parameter `X-Amz-SignedHeaders` (S3) or `X-Goog-SignedHeaders` (Google).
 pub(crate) fn signed_headers(url: &Uri, headers: &HeaderMap) -> Vec<HeaderName> {
     let authorizations = headers.get_all(AUTHORIZATION).iter();
     let in_header = authorizations.filter_map(|value| {
@@ -138,7 +138,7 @@ fn query_parameter(url: &Uri, name: &str) -> Option<String> {
 
 /// Parses a date such as `20260131T120000Z`, or an HTTP date.
 fn parse_date(text: &str) -> Option<SystemTime> {
-    if text.len() != 16 || !text.is_ascii() {
+    if text.len() != "YYYYMMDDThhmmssZ".len() || !text.is_ascii() {
         return httpdate::parse_http_date(text).ok();
     }
     let year = &text[..4];
@@ -155,7 +155,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_signature_tells_which_ranges_can_be_fetched_and_until_when() {
+    fn a_signature_yields_its_signer_its_expiry_and_whether_it_covers_the_range() {
         let signature = |signer, covers_range, expiry_unix_seconds| {
             Some(Signature {
                 signer,
@@ -163,15 +163,16 @@ mod tests {
                 expiry: Some(SystemTime::UNIX_EPOCH + Duration::from_secs(expiry_unix_seconds)),
             })
         };
-        // `signed` is the list of signed headers.
-        let authorization = |signed| {
-            format!("AWS4-HMAC-SHA256 Credential=k/s, SignedHeaders={signed},Signature=ab")
+        let authorization = |header_list| {
+            format!("AWS4-HMAC-SHA256 Credential=k/s, SignedHeaders={header_list},Signature=ab")
         };
+        // This is signed 60 s after the Unix epoch and valid for 5 s, so it expires at 65 s.
         let presigned = "X-Amz-Date=19700101T000100Z&X-Amz-Expires=5&X-Amz-Signature=ab";
-        let presigned_covering = |signed| format!("{presigned}&X-Amz-SignedHeaders={signed}");
-        // `logins` are the values of `Authorization`. The request's date is 3,600 s after the Unix
-        // epoch, so a signature in that header expires at 4,500 s.
-        for (query, logins, expected) in [
+        let presigned_covering =
+            |header_list| format!("{presigned}&X-Amz-SignedHeaders={header_list}");
+        // The header `x-amz-date` below is 3,600 s after the Unix epoch, so a signature in
+        // `Authorization` expires at 4,500 s.
+        for (query, authorizations, expected) in [
             (String::new(), vec![], Some(Signature::default())),
             (
                 String::new(),
@@ -210,12 +211,16 @@ mod tests {
         ] {
             let mut headers = HeaderMap::new();
             headers.insert("x-amz-date", "19700101T010000Z".parse().unwrap());
-            headers.extend(logins.iter().map(|it| (AUTHORIZATION, it.parse().unwrap())));
+            headers.extend(
+                authorizations
+                    .iter()
+                    .map(|it| (AUTHORIZATION, it.parse().unwrap())),
+            );
             let url = format!("/bucket/key?{query}").parse().unwrap();
             assert_eq!(
                 Signature::parse(&url, &headers),
                 expected,
-                "{query} {logins:?}"
+                "{query} {authorizations:?}"
             );
         }
     }

@@ -9,7 +9,7 @@ use std::mem;
 
 use crate::client::BasicCredentials;
 
-/// The line with this number, counted from 1, has an unterminated quote.
+/// A line has an unterminated quote. The field is the line's number, counted from 1.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error("line {0} has an unterminated quote")]
 pub(super) struct UnclosedQuote(usize);
@@ -27,7 +27,7 @@ struct NetrcEntry {
 #[derive(Clone, Copy, Default)]
 enum ExpectedToken {
     #[default]
-    Key,
+    Keyword,
     Machine,
     Login,
     Password,
@@ -65,7 +65,7 @@ pub(super) fn find(
 
 fn parse_entries(text: &str) -> Result<Vec<NetrcEntry>, UnclosedQuote> {
     let mut entries = Vec::<NetrcEntry>::new();
-    let mut expected = ExpectedToken::Key;
+    let mut expected = ExpectedToken::Keyword;
     let mut in_macro = false;
     for (index, line) in text.lines().enumerate() {
         if in_macro {
@@ -74,10 +74,10 @@ fn parse_entries(text: &str) -> Result<Vec<NetrcEntry>, UnclosedQuote> {
             continue;
         }
         if begins_entry(line) {
-            // The following values are another host's, even if this line is commented out or the
-            // entry above lacks its last value. Until a `machine` is read, they go to an entry that
-            // matches no host.
-            expected = ExpectedToken::Key;
+            // This line ends the entry above, even if the line is commented out, or if that entry
+            // lacks its last value. After `# machine b`, a `password` on the next line must not
+            // count for the host above. It goes to this placeholder, which matches no host.
+            expected = ExpectedToken::Keyword;
             entries.push(NetrcEntry {
                 machine: Some(String::new()),
                 ..NetrcEntry::default()
@@ -85,17 +85,16 @@ fn parse_entries(text: &str) -> Result<Vec<NetrcEntry>, UnclosedQuote> {
         }
         let mut rest = line.trim_start();
         while !rest.is_empty() {
-            // A value may begin with `#`. If it were dropped as a comment, the next entry's
-            // `machine` would become the value, and that entry's password would count for this
-            // host.
-            if matches!(expected, ExpectedToken::Key) && rest.starts_with('#') {
+            // A `#` begins a comment only in place of a keyword. A value may begin with `#`, as in
+            // `password #abc`.
+            if matches!(expected, ExpectedToken::Keyword) && rest.starts_with('#') {
                 break;
             }
             let (word, after) = first_word(rest).ok_or(UnclosedQuote(index + 1))?;
             rest = after.trim_start();
-            // `mem::take` resets `expected` to `Key`, so a key is expected after each value.
+            // `mem::take` resets `expected` to `Keyword`, so a keyword follows each value.
             match (mem::take(&mut expected), entries.last_mut()) {
-                (ExpectedToken::Key, _) => match word.to_ascii_lowercase().as_str() {
+                (ExpectedToken::Keyword, _) => match word.to_ascii_lowercase().as_str() {
                     "machine" => expected = ExpectedToken::Machine,
                     "default" => entries.push(NetrcEntry::default()),
                     "login" => expected = ExpectedToken::Login,
@@ -120,8 +119,8 @@ fn parse_entries(text: &str) -> Result<Vec<NetrcEntry>, UnclosedQuote> {
     Ok(entries)
 }
 
-/// Returns whether a line is `machine HOST` or `default`, alone or before the entry's first field.
-/// The line may be commented out.
+/// Returns whether a line is `machine HOST` or `default`, alone or followed by `login`, `password`
+/// or `account`. The line may be commented out.
 fn begins_entry(line: &str) -> bool {
     let line = line.to_ascii_lowercase();
     let words: Vec<&str> = line
@@ -224,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn the_password_of_a_disabled_entry_does_not_replace_the_one_above() {
+    fn the_password_of_a_commented_out_entry_does_not_count_for_the_host_above() {
         let file = "machine a login u password p\n# machine b\nlogin v password w";
         assert_eq!(find_pair(file, "a", None), pair("u", "p"));
         for above in [

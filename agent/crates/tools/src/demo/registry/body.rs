@@ -17,7 +17,7 @@ use tokio::time::{Instant, Sleep};
 use super::super::image::DemoBlob;
 use super::stats::OpenResponseGuard;
 
-/// The largest chunk: a few TLS records, which keeps the memory per connection low.
+/// The largest chunk. It fills only a few TLS records, which keeps the memory per connection low.
 const CHUNK_BYTES: u64 = 64 << 10;
 
 /// Under a bandwidth limit, chunks are made small enough for this many per second, so that a slow
@@ -66,17 +66,17 @@ impl Pacer {
         }
     }
 
-    /// Reserves the time that `bytes` take, and returns the end of that time, at which they may be
-    /// sent.
-    fn reserve(&self, bytes: u64) -> Instant {
+    /// Reserves the time that `byte_count` bytes take at this rate, after all earlier reservations.
+    /// Returns the end of that time, at which the bytes may be sent.
+    fn reserve(&self, byte_count: u64) -> Instant {
         let mut reserved_until = lock(&self.reserved_until);
         let start = (*reserved_until).max(Instant::now());
         *reserved_until =
-            start + Duration::from_secs_f64(bytes as f64 / self.bytes_per_second.get() as f64);
+            start + Duration::from_secs_f64(byte_count as f64 / self.bytes_per_second.get() as f64);
         *reserved_until
     }
 
-    fn chunk_bytes(&self) -> u64 {
+    fn chunk_bytes_max(&self) -> u64 {
         (self.bytes_per_second.get() / CHUNKS_PER_SECOND).clamp(1, CHUNK_BYTES)
     }
 }
@@ -101,8 +101,8 @@ pub(super) struct RangeStream {
     pub(super) pacer: Option<Arc<Pacer>>,
     /// The timer for the next chunk under a bandwidth limit.
     pub(super) next_chunk_timer: Option<Pin<Box<Sleep>>>,
-    /// The registry's record that it has sent this blob whole. It is set with the last chunk, and
-    /// is `None` unless this response is the whole blob.
+    /// The registry's flag that says whether it has sent this blob whole. The last chunk sets it to
+    /// true. The field is `None` if this response is only a part of the blob.
     pub(super) sent_whole_flag: Option<Arc<AtomicBool>>,
     pub(super) sent_bytes: Arc<AtomicU64>,
     /// Counts this response as open until the body is dropped.
@@ -123,7 +123,7 @@ impl RangeStream {
         let chunk_bytes_max = self
             .pacer
             .as_ref()
-            .map_or(CHUNK_BYTES, |pacer| pacer.chunk_bytes());
+            .map_or(CHUNK_BYTES, |pacer| pacer.chunk_bytes_max());
         let start = self.remaining.start;
         let range = start..self.remaining.end.min(start + chunk_bytes_max);
         if let Some(pacer) = &self.pacer {
