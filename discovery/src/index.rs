@@ -132,7 +132,7 @@ mod tests {
             Some(seeds(&["10.0.0.1:8002"]))
         );
         assert_eq!(index.apply(b, seeds(&["10.0.0.1:8002"])), None);
-        assert_eq!(index.apply(a, []), None, "the other source still says so");
+        assert_eq!(index.apply(a, []), None, "`b` still lists the address");
         assert_eq!(
             index.apply(b, seeds(&["10.0.0.2:8002"])),
             Some(seeds(&["10.0.0.2:8002"]))

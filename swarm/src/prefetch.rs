@@ -15,20 +15,21 @@
 //!   [`LOW_WATER_BYTES`] remain of the layers in progress. A single missing layer triggers no
 //!   prefetch.
 //! - With [`RequestOrder::Any`], the requested layers need not be in a row, and prefetching begins
-//!   after the lowest one, which is the earliest in the manifest. For such a client, a layer that
+//!   after the requested layer that is earliest in the manifest. For such a client, a layer that
 //!   other members are pulling starts at once, so that all nodes download the same layer while the
 //!   upstream sends it.
 //! - Prefetching waits until every layer being read has its first piece. It must not compete for
 //!   the registry's link with data that a client is waiting for.
-//! - A prefetch is cancelled when the client skips the layer, or leaves a *request slot* unused for
-//!   [`times::GONE`]. A slot is unused while the client has fewer requests open than at its peak. A
-//!   skip and an unused slot both show that the client already has the layer. A client with
-//!   [`RequestOrder::Any`] is never taken to have skipped a layer, and counts as having one slot.
+//! - A prefetch is cancelled when the client skips the layer, or leaves a *request slot* free for
+//!   [`times::GONE`]. A slot is free while the client has fewer requests open than at its peak. A
+//!   skip and a free slot both show that the client already has the layer. A client with
+//!   [`RequestOrder::Any`] is never taken to have skipped a layer, and has a free slot only while
+//!   it has no request open.
 //!
 //! HEAD requests, manifests, configs and partial reads (from lazy snapshotters) do not count as
 //! layer requests.
 //!
-//! `listed` has the state of one client's progress through the layers that one manifest lists.
+//! The submodule `listed` tracks one client's progress through the layers that one manifest lists.
 
 mod listed;
 
@@ -46,8 +47,8 @@ use crate::times;
 pub const LOW_WATER_BYTES: u64 = 16 * 1024 * 1024;
 
 /// No layer starts once the prefetched layers that the client has not requested total this many
-/// bytes. Layers that other members are pulling may exceed this limit by the total size of the
-/// layers that the client has requested.
+/// bytes. For starting a layer that other members are pulling, the limit is higher: the total size
+/// of the layers that the client has requested is added to it.
 pub const AHEAD_BYTES_MAX: u64 = 32 * 1024 * 1024;
 
 /// Limit on two counts: the prefetched layers of one manifest that its client has yet to request,
@@ -56,8 +57,8 @@ pub const AHEAD_BYTES_MAX: u64 = 32 * 1024 * 1024;
 pub const LAYERS_MAX: usize = 10;
 
 /// Consecutive layers that a client must request before prefetching starts. docker and containerd
-/// request this many at once. Nothing is prefetched in vain for a client that lacks only one or two
-/// layers.
+/// request this many at once. A client that lacks only one or two layers never reaches this
+/// number, so nothing is prefetched for it in vain.
 pub const CONSECUTIVE_LAYERS_MIN: usize = 3;
 
 /// Limit on the manifests tracked across all clients. At the limit, the least recently used one is
@@ -111,7 +112,8 @@ pub enum PrefetchAction<T> {
         template: T,
     },
     /// Stop prefetching a layer, because the client has requested the layer or the prefetch is
-    /// cancelled. It is also issued for a finished prefetch, whose blob the caller then releases.
+    /// cancelled. It is also issued for a finished prefetch, and the caller then stops protecting
+    /// the blob from eviction.
     Stop {
         /// Identifies the prefetch.
         id: PrefetchId,
@@ -204,9 +206,11 @@ impl<C: PartialEq, T: Clone> PrefetchPlanner<C, T> {
         }
     }
 
-    /// Records a request for a whole blob, or else for a range of it. If several of the client's
-    /// manifests list the blob, the most recently used one applies. Prefetches reuse `template`,
-    /// the request's parameters. Returns `None` if this does not count as a layer request.
+    /// Records a request for a blob. If several of the client's manifests list the blob, the most
+    /// recently used one applies. Prefetches reuse `template`, the request's parameters.
+    ///
+    /// Returns `None` if no manifest of the client lists the blob. Also returns `None` for a
+    /// request for a range, unless the client has requested the whole blob before.
     pub fn record_request(
         &mut self,
         client: &C,
@@ -263,8 +267,9 @@ impl<C: PartialEq, T: Clone> PrefetchPlanner<C, T> {
         {
             started.running = false;
             started.bytes = fetched_bytes;
-            // A `Stop` may have been issued just as the prefetch ended. The caller releases a
-            // complete layer only on a later `Stop`, so `poll` must issue another.
+            // A `Stop` may have been issued just as the prefetch ended, before the caller began to
+            // protect the complete layer from eviction. Only a `Stop` ends that protection, so
+            // `poll` must issue another.
             layer.is_prefetch_stopping = false;
             if !is_complete {
                 layer.cancel_prefetch(now);
@@ -287,8 +292,8 @@ impl<C: PartialEq, T: Clone> PrefetchPlanner<C, T> {
         }
     }
 
-    /// Returns the next action, if any. `missing_bytes` returns `None` for a layer that is not
-    /// being fetched.
+    /// Returns the next action, if any. `missing_bytes` returns how many bytes this node still
+    /// lacks of a layer, or `None` if the node is not fetching that layer.
     pub fn poll(
         &mut self,
         missing_bytes: impl Fn(&TaskId) -> Option<u64>,
@@ -363,7 +368,7 @@ impl<C: PartialEq, T: Clone> PrefetchPlanner<C, T> {
     pub fn deadline(&self) -> Option<Instant> {
         let manifest_deadline = |manifest: &ListedManifest<C, T>| {
             let has_prefetched = manifest.layers.iter().any(ListedLayer::is_prefetched);
-            let unused_slot_deadline = manifest
+            let free_slot_deadline = manifest
                 .slot_free_since
                 .filter(|_| has_prefetched)
                 .map(|since| since + times::GONE);
@@ -382,7 +387,7 @@ impl<C: PartialEq, T: Clone> PrefetchPlanner<C, T> {
             skip_times
                 .map(|since| since + SKIP_GRACE)
                 .chain(waste_deadlines)
-                .chain(unused_slot_deadline)
+                .chain(free_slot_deadline)
                 .chain(idle_deadline)
                 .min()
         };

@@ -139,9 +139,9 @@ impl fmt::Debug for PieceDigest {
 /// The public key of a member that has signed something, such as a gossip event or the proof of a
 /// piece that it fetched from the registry.
 ///
-/// Anyone with the cluster's secret can check with the MAC in `tag`, and without a list of members,
-/// that the key belongs to a member. A proof therefore stays valid after its signer has left, and
-/// can be checked before gossip has announced the signer.
+/// The MAC in `tag` shows that the key belongs to a member. Checking it takes only the cluster's
+/// secret, and no list of members. A proof therefore stays valid after its signer has left, and can
+/// be checked before gossip has announced the signer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Signer {
     /// Ed25519 public key.
@@ -164,8 +164,8 @@ impl Signer {
 /// The digest of a piece, signed by the member that fetched it from the registry. For a blob that
 /// was imported into the cache, the importing member signs. The proof is sent with the piece.
 ///
-/// The signature covers the task, index, piece layout and digest, so a proof cannot be reused for
-/// another piece.
+/// The signature covers the task, its geometry, and the piece's index and digest, so a proof cannot
+/// be reused for another piece.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PieceProof {
     /// BLAKE3 of the piece.
@@ -232,8 +232,8 @@ struct WireBitmap {
     words: Vec<u64>,
 }
 
-/// Iterates over the set bits a word at a time, since a downloader scans its bitmaps on every
-/// event.
+/// Returns the positions of the 1 bits in `words`. For speed, it jumps over the 0 bits instead of
+/// testing each one, because a pull scans its bitmaps on every event.
 fn set_bit_indices(words: impl Iterator<Item = u64>) -> impl Iterator<Item = PieceIndex> {
     words.zip(0u32..).flat_map(|(mut word, word_index)| {
         std::iter::from_fn(move || {
@@ -439,10 +439,12 @@ mod tests {
         let bytes = postcard::to_stdvec(&full).unwrap();
         assert_eq!(postcard::from_bytes::<Bitmap>(&bytes).unwrap(), full);
         for forged in [
+            // 65 pieces need two words.
             WireBitmap {
                 pieces: 65,
                 words: vec![0],
             },
+            // The 2 sets the bit of index 65, but the last piece has index 64.
             WireBitmap {
                 pieces: 65,
                 words: vec![0, 2],

@@ -2,8 +2,8 @@
 //! restarts and upgrades.
 //!
 //! An agent reads the figures of this node's earlier agents, its *predecessors*, from a file in the
-//! cache directory, and adds its own. The metrics are not part of this: Prometheus expects a
-//! counter to start at zero.
+//! cache directory, and adds its own. The metrics do not include the predecessors' figures,
+//! because Prometheus expects a counter to start at zero.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -39,7 +39,7 @@ const OTHER_PEERS: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::U
 /// The time between two saves, and so the most that a crash loses.
 const SAVE_INTERVAL: Duration = Duration::from_secs(10);
 
-/// How long a slow disk may hold up a stop for the last save.
+/// How long a stopping agent waits for its last save, in case the disk is slow.
 const LAST_SAVE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A node's byte counts and recent pulls up to some moment.
@@ -79,7 +79,7 @@ impl History {
         HISTORY_FILE.read(directory, parse).unwrap_or_default()
     }
 
-    /// Returns whether nothing has happened between `earlier` and this.
+    /// Returns whether nothing has happened between `earlier` and `self`.
     fn is_same_as(&self, earlier: &Self) -> bool {
         let newest_pull = |history: &Self| {
             let pull = history.pulls.first()?;

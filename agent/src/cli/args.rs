@@ -143,9 +143,10 @@ pub struct DemoArgs {
 
 /// Parses an image size. A small number without a unit is assumed to be a mistake.
 fn parse_demo_size(text: &str) -> Result<u64, String> {
+    let has_no_unit = |bytes: u64| text.parse::<u64>() == Ok(bytes);
     match scalar::size(text)? {
         0 => Err("the size must not be zero".to_owned()),
-        bytes if bytes < UNITLESS_DEMO_BYTES_MIN && text.parse() == Ok(bytes) => Err(format!(
+        bytes if bytes < UNITLESS_DEMO_BYTES_MIN && has_no_unit(bytes) => Err(format!(
             "'{text}' is {text} bytes: write {text}MiB, or {text}B if you mean bytes"
         )),
         bytes => Ok(bytes),
@@ -175,9 +176,11 @@ mod tests {
         let mut variables = Vec::new();
         while let Some(command) = commands.pop() {
             let names = command.get_arguments().filter_map(clap::Arg::get_env);
-            variables.extend(names.map(|name| (name.display().to_string(), "/a".to_owned())));
+            let any_value = "/a";
+            variables.extend(names.map(|name| (name.display().to_string(), any_value.to_owned())));
             commands.extend(command.get_subcommands().cloned());
         }
+        // Only a subcommand reads this variable, so the loop has reached the subcommands.
         assert!(variables.iter().any(|(name, _)| name == "DARTER_AGENT"));
         let file = tempfile::NamedTempFile::new().unwrap();
         darter_config::Config::check_offline(file.path(), variables.into_iter()).unwrap();

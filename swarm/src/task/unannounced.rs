@@ -1,4 +1,5 @@
-//! Collects new pieces briefly, so that one message announces several to the neighbours.
+//! Briefly collects the pieces that this node has just got, so that one message announces several
+//! of them to the neighbours.
 
 use std::time::Instant;
 

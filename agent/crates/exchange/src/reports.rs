@@ -1,10 +1,11 @@
 //! Asks all members for their health and traffic, for `darter status --cluster`. The same request
-//! serves as a probe, which shows whether this node reaches any member. `departures` tracks the
-//! members that are being replaced. This module also asks all members for what `darter why` needs,
-//! and for their traffic between zones.
+//! serves as a probe, which shows whether this node reaches any member. This module also asks all
+//! members for what `darter why` needs, and for their traffic between zones. The submodule
+//! `departures` tracks the members that have left, and may be about to be replaced.
 //!
 //! A *report* is a member's reply about its health and traffic. A member's *successor* is the agent
-//! that replaces it at the same gossip address, after a hot restart or an ordinary restart.
+//! that replaces it at the same gossip address, after a hot restart or an ordinary restart. The
+//! *roster* is gossip's current list of the members.
 
 mod departures;
 
@@ -39,7 +40,8 @@ const PROBED_MEMBERS_MAX: usize = 3;
 const PROBE_INTERVAL: Duration = Duration::from_secs(3);
 
 /// How many rounds of probes must fail before this node counts as isolated. Gossip removes a dead
-/// member sooner, so dead peers alone do not make this node count as isolated.
+/// member in less time than these rounds take, so dead peers alone do not make this node count as
+/// isolated.
 const PROBE_ROUNDS_MIN: usize = 4;
 
 /// How long an operator's command waits for members that restart.
@@ -111,7 +113,7 @@ impl MemberReports {
     }
 
     /// Asks all peers how many bytes they have received from other zones. A peer is missing from
-    /// the result if it does not reply, or if its release does not count them.
+    /// the result if it does not reply, or if its release of darter does not count those bytes.
     pub async fn ask_cross_zone_bytes_received(&self) -> BTreeMap<NodeId, u64> {
         let roster = self.roster.borrow().clone();
         let ask = |member: Member| async move {
@@ -145,8 +147,8 @@ impl MemberReports {
         self.updated_departures().is_hot_restart_in_progress()
     }
 
-    /// Waits until no successor is expected, but at most for `SUCCESSOR_WAIT_MAX`, and returns the
-    /// members.
+    /// Waits until no successor is expected, but at most for `SUCCESSOR_WAIT_MAX`. Returns the
+    /// roster as it is after the wait.
     pub async fn wait_for_successors(&self) -> Arc<Roster> {
         let next_departed_member = || {
             self.updated_departures()
@@ -154,9 +156,10 @@ impl MemberReports {
                 .into_values()
                 .find_map(|(member, successor_deadline)| Some((member, successor_deadline?)))
         };
+        let accept_any = |_: &Member| true;
         let wait_for_all = async {
             while let Some((member, successor_deadline)) = next_departed_member() {
-                self.wait_for_member_at_address_of(member, successor_deadline, |_| true)
+                self.wait_for_member_at_address_of(member, successor_deadline, accept_any)
                     .await;
             }
         };
@@ -225,8 +228,7 @@ impl MemberReports {
                 .all(|reply| *reply == MemberResponse::NoResponse)
     }
 
-    /// Locks the departures, and brings them up to date with the roster, which is the list of
-    /// members.
+    /// Locks the departures, and brings them up to date with the roster.
     fn updated_departures(&self) -> MutexGuard<'_, Departures> {
         let mut departures = lock(&self.departures);
         departures.update(self.roster.borrow().clone());
@@ -246,8 +248,8 @@ impl MemberReports {
             let asked_at = Instant::now();
             let reply = self.ask_for_report(member).await;
             // A member that sends no report may be restarting. Gossip has until this deadline to
-            // show that the member has left. A member that has closed the stream without a reply
-            // gets no extra time.
+            // show that the member has left. `Unsupported` means that the member has closed the
+            // stream without a reply. In that case the roster is checked without waiting.
             let deadline = match reply {
                 MemberResponse::Replied(_) => return Some((member, reply)),
                 MemberResponse::Unsupported => asked_at,
@@ -258,8 +260,9 @@ impl MemberReports {
             }
         }
         let successor_deadline = successor_deadline.unwrap_or(Instant::now() + HOT_RESTART_MAX);
+        let accept_any = |_: &Member| true;
         let successor = self
-            .wait_for_member_at_address_of(member, successor_deadline, |_| true)
+            .wait_for_member_at_address_of(member, successor_deadline, accept_any)
             .await?;
         Some((successor, self.ask_for_report(successor).await))
     }

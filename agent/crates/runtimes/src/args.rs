@@ -143,13 +143,14 @@ impl RuntimeKind {
         let exists = |path: &str| root.join(path).exists();
         let is_containerd_running =
             exists("run/containerd/containerd.sock") || exists("run/k3s/containerd");
+        let has_k3s_or_rke2 = exists("var/lib/rancher");
         // A host with docker has a running containerd too. So docker counts as the runtime only if
         // the host has no kubelet, because a kubelet would use containerd directly.
         if exists("run/docker.sock") && !exists("var/lib/kubelet") {
             Self::Docker
         } else if exists("run/crio/crio.sock") {
             Self::Crio
-        } else if is_containerd_running || exists("etc/containerd") || exists("var/lib/rancher") {
+        } else if is_containerd_running || exists("etc/containerd") || has_k3s_or_rke2 {
             Self::Containerd
         } else if exists("etc/crio") || exists("usr/bin/podman") {
             Self::Crio

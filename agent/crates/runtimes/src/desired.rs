@@ -41,10 +41,10 @@ impl DesiredFile {
     pub(super) fn symlink(path: PathBuf, target: &Path) -> Self {
         // The link is relative, so that it also works where the node's file system is mounted below
         // another directory. Two components of `path` need no `..`: the root, and the link's own
-        // name.
-        let up = path.components().skip(2).map(|_| "../").collect::<String>();
+        // name. For example, a link at `/etc/a/link` to `/usr/b` contains `../../usr/b`.
+        let up_to_root = path.components().skip(2).map(|_| "../").collect::<String>();
         let target = target.display().to_string();
-        let relative_target = format!("{up}{}", target.trim_start_matches('/'));
+        let relative_target = format!("{up_to_root}{}", target.trim_start_matches('/'));
         Self {
             is_symlink: true,
             ..Self::wholly_owned(path, relative_target)

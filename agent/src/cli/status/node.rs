@@ -25,11 +25,12 @@ const QUIET_CHECKS: [&str; 5] = ["proxy", "secret", "isolation", "tcp", "tunnels
 /// The number of pulls that are shown without `--verbose`.
 const SHOWN_PULLS_MAX: usize = 3;
 
-/// The most lines about misses, and the most about stale responses, without `--verbose`.
+/// Without `--verbose`, the list of misses and the list of stale responses each have at most this
+/// many lines.
 const LINES_PER_LIST_MAX: usize = 5;
 
 /// The `reason` of a miss for a file or range that has bypassed the swarm because it is small. No
-/// operator needs to act on those.
+/// operator needs to act on such a miss.
 const SMALL_FILE_REASON: &str = "Small";
 
 /// The agent's responses from which the status is written.
@@ -37,6 +38,7 @@ const SMALL_FILE_REASON: &str = "Small";
 struct NodeState {
     /// The text of `/readyz?verbose`.
     health: String,
+    /// The node's byte counts, from `/api/v1/sources`.
     traffic: Value,
     /// The pulls that have ended, as a list of `EndedPull`.
     pulls: Value,
@@ -107,7 +109,7 @@ impl NodeState {
     }
 
     /// Returns a summary line, the checks that fail, and then those that pass.
-    fn health_lines(&self, node: &str, is_verbose: bool) -> Vec<String> {
+    fn health_lines(&self, node_name: &str, is_verbose: bool) -> Vec<String> {
         let mut checks = parse_checks(&self.health);
         let failures = checks.iter().filter(|check| !check.ok).count();
         // The check `clients` passes even if no runtime is connected, and its message then begins
@@ -116,9 +118,9 @@ impl NodeState {
             .iter()
             .any(|check| check.message.starts_with(NOT_CONNECTED_MESSAGE_START));
         let summary = match failures {
-            0 => format!("All checks pass on {node}"),
-            1 => format!("1 check fails on {node}"),
-            _ => format!("{failures} checks fail on {node}"),
+            0 => format!("All checks pass on {node_name}"),
+            1 => format!("1 check fails on {node_name}"),
+            _ => format!("{failures} checks fail on {node_name}"),
         };
         let caveat = match (lacks_runtime, failures) {
             (false, _) => "",
@@ -184,6 +186,7 @@ impl NodeState {
             misses.retain(|miss| miss.reason != SMALL_FILE_REASON);
             misses.truncate(LINES_PER_LIST_MAX);
         }
+        // `ended` and `last_request_at` are RFC 3339 times, which are sorted as text.
         let pulls = pulls.iter().map(|pull| (&pull.ended, pull_line(pull)));
         let misses = misses
             .iter()

@@ -106,7 +106,7 @@ mod tests {
                 .map(|(host, bytes)| (host.to_owned(), bytes))
                 .into()
         );
-        for host in (0..10 * HOSTS_MAX).map(|at| format!("host-{at}")) {
+        for host in (0..10 * HOSTS_MAX).map(|number| format!("host-{number}")) {
             begin(&host).record_received(1);
         }
         let hosts = tunnels.bytes_by_host();

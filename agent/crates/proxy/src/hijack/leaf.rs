@@ -65,8 +65,8 @@ pub(super) struct LeafIssuer {
 
 struct Leaf {
     identity: ServerIdentity,
-    /// The period has a start so that, after the clock is set back, a leaf that now seems to be
-    /// from the future is replaced.
+    /// The period in which handshakes reuse this leaf. It has a start so that, after the clock is
+    /// set back, a leaf that now seems to be from the future is replaced.
     reuse_period: Range<SystemTime>,
 }
 
@@ -167,6 +167,7 @@ mod tests {
             .unwrap();
         let now = SystemTime::now();
         let first = issuer.get_or_mint_leaf("a.example", now).unwrap();
+        // A leaf is reused for `LIFETIME - REPLACEMENT_MARGIN`, which is 23 hours.
         assert!(
             first.ptr_eq(
                 &issuer

@@ -1,5 +1,6 @@
-//! The responses of the hub's API that name commits: a repository's branches and tags, and the
-//! description of a *revision*, which is a branch, a tag or a commit.
+//! The two responses of the model hub's API that name commits. One is the list of a repository's
+//! branches and tags. The other is the *description* of a revision, as served at
+//! `/api/models/gpt2/revision/v1`. A *revision* here is a branch, a tag or a commit.
 
 use std::fmt;
 
@@ -16,7 +17,8 @@ use super::resource::DEFAULT_BRANCH;
 /// list has.
 const NAMES_MAX: usize = 32;
 
-/// The JSON keys of the two arrays in the hub's list.
+/// The JSON keys of the arrays of branches and of tags. The hub's list also has the array
+/// `converts`, which the agent does not read.
 const LIST_KEYS: [&str; 2] = ["branches", "tags"];
 
 /// The JSON key of a branch's or tag's commit.

@@ -50,6 +50,7 @@ const WITNESS_DELAYS_MS: [u64; 6] = [0, 250, 750, 2000, 6000, 20_000];
 /// Starts a check of the identity's access to a manifest that a client on this node has just got
 /// with credentials.
 pub(super) fn check_after_pull(request: &RegistryRequest<'_>, manifest: Digest) {
+    // The parenthesis keeps the name of a `ClusterJob` distinct from all image tags.
     let job_name = format!("(node identity) {manifest}");
     let recently_started = &request.state.started_identity_checks;
     if let Some(check) = IdentityCheck::new(request, &job_name, Some(manifest))
@@ -64,7 +65,9 @@ pub(super) fn check_after_pull(request: &RegistryRequest<'_>, manifest: Digest) 
 /// node. If that client is the kubelet, the node's role may have lost its permission. The check is
 /// left out unless the identity has a grant to lose.
 pub(super) fn check_after_refusal(request: &RegistryRequest<'_>) {
-    if let Some(check) = IdentityCheck::new(request, "(node identity)", None) {
+    let job_name = "(node identity)";
+    let manifest = None;
+    if let Some(check) = IdentityCheck::new(request, job_name, manifest) {
         let work = async move {
             let grants = &check.authorizer.outage_grants;
             if grants
@@ -80,7 +83,8 @@ pub(super) fn check_after_refusal(request: &RegistryRequest<'_>) {
 
 /// Asks the provider for another password, if the request had a password of the node identity and
 /// `status` may be a refusal of that password. If there is a new password, the request with it is
-/// saved in `notes` for a second attempt. Returns whether the refused password may have expired.
+/// saved in `ClientRequest::notes` for a second attempt. Returns whether the refused password may
+/// have expired.
 pub(super) async fn renew_refused_password(
     request: &RegistryRequest<'_>,
     status: Option<StatusCode>,
@@ -136,9 +140,12 @@ struct IdentityCheck {
 }
 
 impl IdentityCheck {
-    /// Returns `None` unless the node has an identity, the client has sent credentials that the
-    /// agent does not know as the identity's, no setting makes the request a bypass, and the
-    /// settings allow grants to be recorded.
+    /// Returns a check only if all of these hold:
+    ///
+    /// - The node has an identity for the repository.
+    /// - The client has sent credentials, and the agent does not know them to be the identity's.
+    /// - No setting makes the request a bypass.
+    /// - The settings allow grants to be recorded.
     fn new(
         request: &RegistryRequest<'_>,
         job_name: &str,
@@ -190,7 +197,8 @@ impl IdentityCheck {
             facts
                 .fetch(&self.repository.fact_scope(), self.subjects())
                 .await;
-            // With half of the delay as the interval, a claim from before the sleep does not count.
+            // `try_claim` fails if any member has begun the check within the given time. Half of
+            // the delay is short enough to exclude an attempt that began before the sleep.
             if has_result() || (self.job.try_claim(delay / 2).await && self.ask_and_record().await)
             {
                 return;
@@ -214,8 +222,8 @@ impl IdentityCheck {
         subjects
     }
 
-    /// Returns whether this node has a fact with the registry's response to the identity that dates
-    /// from `interval` before `started_at`, or later.
+    /// Returns whether this node has a recent fact with the registry's response to the identity. A
+    /// fact is recent if it is newer than `started_at` minus `interval`.
     fn has_result(&self, started_at: WallTime, interval: Duration) -> bool {
         self.subjects().iter().any(|subject| {
             let fact = self
@@ -293,8 +301,8 @@ impl IdentityCheck {
         grants.witness(&self.repository).await
     }
 
-    /// Requests the manifest, and then one byte of the witness. A role that may only push gets
-    /// manifests too, so only a blob shows that it may pull.
+    /// Requests the manifest, and then one byte of the witness. A registry may serve manifests to a
+    /// role that is only allowed to push, so only a blob shows that the role may pull.
     async fn ask(&self, identity_request: &UpstreamRequest, witness: Digest) -> CheckResult {
         let manifest = self.manifest.map(|digest| {
             (

@@ -1,6 +1,6 @@
-//! The proxy's share of a token refresh, which lets a download outlast its client's token. This
+//! What the proxy does for a token refresh, which lets a download outlast its client's token. This
 //! module finds the credentials with which the client got the token, and revokes their grants if
-//! the registry refuses them.
+//! the registry refuses those credentials.
 
 use std::sync::Arc;
 
@@ -30,9 +30,10 @@ pub(super) fn delegation_for_refresh(request: &RegistryRequest<'_>) -> Option<De
     else {
         return None;
     };
-    // Without a delegation, the token is anonymous, or the password for which it was issued is no
-    // longer known. An anonymous refresh still works if the repository is public.
-    let Some((_, delegated_request)) = delegation_behind_token(request) else {
+    // `delegation_behind_token` finds nothing if the token is anonymous, or if the agent no longer
+    // knows the password for which the token was issued. An anonymous refresh still works if the
+    // repository is public.
+    let Some((_realm, delegated_request)) = delegation_behind_token(request) else {
         return Some(Delegation::ANONYMOUS);
     };
     delegated_request.auth.delegation().cloned()
@@ -77,6 +78,7 @@ fn route_info_for(
     let (repository, path) =
         Repository::from_request(request, outage_policies.for_registry(&registry, &registry))?;
     let principal = services.authorizer.principal(&repository, request);
+    // The prefix is the part of the URL's path before `/v2/`, and is usually empty.
     let api_root = format!("{}/v2/", path.prefix);
     let probe_target = ProbeTarget::new(&registry, &api_root, ProbeRole::Content)?;
     Some(RouteInfo {
@@ -88,7 +90,7 @@ fn route_info_for(
 }
 
 /// Revokes the grants of the refused credentials in the repository. After a 401, also tests the
-/// client's password, and revokes that password's grants if it is wrong.
+/// client's password. If the password is wrong, it loses its grants in the whole registry.
 async fn revoke(
     services: &Services,
     route_info: &RouteInfo,

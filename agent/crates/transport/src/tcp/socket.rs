@@ -20,7 +20,8 @@ const BACKLOG: u32 = 128;
 /// connection, because it receives only data that this agent has requested.
 const ACCEPTED_BUFFER_BYTES: usize = 128 * 1024;
 
-/// Consecutive TCP keep-alive probes that may be lost before an idle connection is dead.
+/// The number of TCP keep-alive probes that an idle connection sends to an unresponsive host. They
+/// are spread over `Timing::silence_timeout`, after which the connection counts as dead.
 const KEEP_ALIVE_PROBES: u32 = 3;
 
 /// The delay after a failed accept, as when the process has no free file descriptor.

@@ -48,7 +48,8 @@ impl UpstreamReads {
         reading.retain(|_, read| read.upgrade().is_some_and(|read| read.is_open()));
         let running_read = reading.get(&task).and_then(Weak::upgrade);
         if let Some(running_read) = running_read.filter(|read| read.will_store(offset)) {
-            // That read needs this node's claim, so dropping `claim` must not release it.
+            // The home sees one claim per node, and the running read still needs it. So dropping
+            // `claim` must not release the claim at the home.
             claim.may_be_granted = false;
             return Ok(running_read);
         }
@@ -89,6 +90,7 @@ pub(super) struct UpstreamClaim {
     file: SegmentedFile,
     /// Whether a home may believe that this node has the claim.
     may_be_granted: bool,
+    /// Whether `UpstreamReads::begin` has started a read with this value.
     is_used_by_read: bool,
 }
 
@@ -96,7 +98,8 @@ impl UpstreamClaim {
     /// Requests the claim. A node without a home to ask always gets it.
     pub(super) async fn acquire(file: &SegmentedFile) -> Option<Self> {
         let mut claim = Self::ungranted(file);
-        // The home may grant the claim even if this future is cancelled.
+        // If this future is cancelled during the request, the home may still grant the claim, and
+        // dropping `claim` must then release it.
         claim.may_be_granted = true;
         claim.may_be_granted = claim.request_lease().await;
         claim.may_be_granted.then_some(claim)
@@ -125,6 +128,7 @@ impl UpstreamClaim {
         };
         let stored_pieces = None;
         let mut request = RegisterRequest::new(task, Some(geometry), stored_pieces);
+        // `runs` has the pieces that this node says it is fetching from the upstream.
         request.runs.push(batch::single(PieceIndex(0)));
         // This flag requests the lease for an upstream that serves a blob only whole, in one
         // response. The home grants only one such lease at a time.
@@ -135,9 +139,9 @@ impl UpstreamClaim {
             .is_ok_and(|response| !response.leases.is_empty())
     }
 
-    /// Renews the claim, and the registrations of the recent segments. If another member has taken
-    /// the claim, both members go on reading. That costs one extra download from the upstream, but
-    /// no client waits.
+    /// Renews the claim, and keeps the recently stored segments registered with their homes. If
+    /// another member has taken the claim, both members go on reading. That costs one extra
+    /// download from the upstream, but no client waits.
     async fn renew_forever(&self) -> Infallible {
         loop {
             sleep(times::SIGN_OF_LIFE).await;
@@ -173,9 +177,10 @@ impl Drop for UpstreamClaim {
 
 impl SegmentedFile {
     /// Reads the whole file from the upstream, and stores the segments that begin at the offset
-    /// `store_from` or later. `stored_up_to` is told the offset up to which they are stored. Each
-    /// such segment is added to `undelivered`, which keeps it from eviction until the clients have
-    /// received it.
+    /// `store_from` or later. Earlier segments are only compared with this node's stored copies.
+    ///
+    /// Each stored segment is added to `undelivered`, which keeps it from eviction until the
+    /// clients have received it. The segment's end offset is then sent on `stored_up_to`.
     async fn read_and_store(
         &self,
         store_from: u64,
@@ -310,12 +315,12 @@ impl SegmentedFile {
     async fn register_segments(&self) {
         let pulls = &self.pulls;
         let recent = lock(&pulls.reads.unknown_length_upstream_reads().recent_segments).clone();
-        let may_announce_blob = false;
+        let may_announce_in_gossip = false;
         for (segment, registered_with) in recent {
             if let Some(home) = pulls.context.tracker.home(&segment)
                 && registered_with != Some(home)
                 && pulls
-                    .register_stored(home, segment, may_announce_blob)
+                    .register_stored(home, segment, may_announce_in_gossip)
                     .await
             {
                 let mut recent = lock(&pulls.reads.unknown_length_upstream_reads().recent_segments);
@@ -327,8 +332,9 @@ impl SegmentedFile {
     }
 }
 
-/// Splits a segment into pieces. `geometry` may be that of a longer segment with the same task ID,
-/// so this stops at the first piece that `bytes` does not have in full.
+/// Splits a segment into pieces, and stops at the first piece that `bytes` does not have in full.
+/// `geometry` may describe more bytes than that: it may belong to a longer segment that was stored
+/// for the same offset before the file changed.
 fn pieces(geometry: Geometry, bytes: &Bytes) -> impl Iterator<Item = (PieceIndex, Bytes)> {
     (0..geometry.pieces())
         .map(PieceIndex)
