@@ -34,8 +34,8 @@ pub struct Pull {
 }
 
 impl Pull {
-    /// Creates a pull without sessions. The caller sets `avoids_peers` if the blob has failed its
-    /// digest check before.
+    /// Creates a pull without sessions. The caller sets `avoids_peers` if an earlier download of
+    /// the blob has not matched its digest, so that this pull uses only the upstream.
     #[must_use]
     pub(crate) fn new(downloader: Downloader, avoids_peers: bool) -> Self {
         Self {
@@ -53,8 +53,8 @@ impl Pull {
     }
 
     /// Stops offering and announcing pieces, because the disk is too slow to keep them
-    /// (`node::transient`). The pull continues with a private home on this node, whose ID is `me`,
-    /// and fetches only about `window_piece_count` pieces ahead of its readers.
+    /// (`node::transient`). This node, `me`, becomes the home for this pull alone. The pull then
+    /// fetches only about `window_piece_count` pieces ahead of its readers.
     pub(crate) fn make_transient(&mut self, me: NodeId, window_piece_count: u32, now: Instant) {
         self.avoids_peers = true;
         // Progress cannot exceed this, so `poll_quarters_to_gossip` returns `None` from now on.
@@ -72,8 +72,8 @@ impl Pull {
 
     // === homes ===
 
-    /// Handles a home's reply. If the call was a ReportPiece, `lease` is the lease that it has
-    /// reported on.
+    /// Handles a home's reply. If the call was a ReportPiece, `lease` is the lease that the report
+    /// was about.
     ///
     /// If the home uses a different piece layout, the pull continues without peers, since pieces of
     /// different sizes cannot be exchanged.
@@ -130,9 +130,9 @@ impl Pull {
         }
     }
 
-    /// Tells the downloader which of the members that it waits for are alive. A *pulse* is this
-    /// periodic check. `filter_alive` receives those members, and returns the ones that have sent a
-    /// packet since the last check.
+    /// Handles a *pulse*, the periodic check of which members are alive. `filter_alive` receives
+    /// the members that the downloader waits for, and returns those that have sent a packet since
+    /// the last pulse.
     pub(crate) fn handle_pulse<I>(
         &mut self,
         filter_alive: impl FnOnce(Vec<NodeId>) -> I,
@@ -145,9 +145,9 @@ impl Pull {
         }
     }
 
-    /// Returns the progress to gossip, in quarters of the task's pieces, if the home has asked for
-    /// that and the progress has grown. The last quarter counts only once the blob is complete and
-    /// has matched its digest (`is_verified`).
+    /// Returns the progress to gossip, in quarters of the task's pieces, if the home has told this
+    /// node to gossip it, and it has grown since it was last gossiped. The last quarter counts only
+    /// once the blob is complete and has matched its digest (`is_verified`).
     pub(crate) fn poll_quarters_to_gossip(&mut self, is_verified: bool) -> Option<u8> {
         let quarters = if is_verified {
             QUARTERS_ALL
@@ -199,9 +199,9 @@ impl Pull {
     #[must_use]
     pub fn holder_count(&self) -> usize {
         let offers_all_missing_pieces = |(_, offered): &(NodeId, &Bitmap)| {
-            let mut together = self.downloader.stored_pieces().clone();
-            together.add_all(offered);
-            together.is_full()
+            let mut stored_or_offered = self.downloader.stored_pieces().clone();
+            stored_or_offered.add_all(offered);
+            stored_or_offered.is_full()
         };
         self.finished_neighbours()
             .filter(offers_all_missing_pieces)
@@ -219,6 +219,8 @@ impl Pull {
         let is_at_session_limit = peer_session_count >= SESSIONS_PER_PEER_MAX
             || self.session_counts.values().sum::<usize>() >= NEIGHBOURS_MAX;
         if self.avoids_peers || !self.is_compatible(offer.geometry) || is_at_session_limit {
+            // The downloader counts all sessions with a peer as one, so it is told of the refusal
+            // only if no other session with that peer is open.
             if peer_session_count == 0 {
                 let still_serves_pieces = false;
                 self.downloader
@@ -242,6 +244,7 @@ impl Pull {
         offer: Offer,
         now: Instant,
     ) -> bool {
+        // A peer that does not know the task responds without a geometry.
         if offer.geometry.is_none() {
             self.downloader.handle_unknown_task(peer, now);
             return false;
@@ -260,8 +263,8 @@ impl Pull {
         }
     }
 
-    /// Handles the end of a session. `still_serves_pieces` refers to the pieces that the peer has
-    /// offered.
+    /// Handles the end of a session. `still_serves_pieces` says whether the pieces that the peer
+    /// has offered can still be downloaded from it.
     pub(crate) fn handle_session_ended(
         &mut self,
         peer: NodeId,
@@ -305,10 +308,10 @@ mod tests {
     fn pull(now: Instant) -> Pull {
         let geometry = Geometry::new(8 << 20, PieceSize::new(1 << 20).unwrap()).unwrap();
         let id = TaskId::blob(Digest::Sha256([7; 32]));
-        let have = Bitmap::new(8);
+        let stored_pieces = Bitmap::new(8);
         let homes = vec![node(9)];
         let random_seed = 1;
-        let downloader = Downloader::new(id, geometry, have, homes, random_seed, now);
+        let downloader = Downloader::new(id, geometry, stored_pieces, homes, random_seed, now);
         let avoids_peers = false;
         Pull::new(downloader, avoids_peers)
     }
@@ -357,12 +360,13 @@ mod tests {
     }
 
     #[test]
-    fn a_node_told_to_advertise_reports_completion_only_once_verified() {
+    fn the_last_quarter_is_gossiped_only_once_the_blob_is_verified() {
         let now = Instant::now();
         let mut pull = pull(now);
         let unverified = false;
         let verified = true;
         assert_eq!(pull.poll_quarters_to_gossip(unverified), None);
+        // With `advertise`, the home tells the node to gossip its progress.
         let reported = ReportPieceResponse {
             lease: LeaseState::Over,
             advertise: true,

@@ -1,6 +1,6 @@
 //! `/oapi/v1/jobs`, darter's implementation of the preheat API of Dragonfly 2, another peer-to-peer
 //! distributor. That API calls a preheat a *job*. The Harbor registry uses it from Harbor 2.12 on.
-//! Its older versions use the Dragonfly v1 API (see `preheats`).
+//! Older versions of Harbor use the Dragonfly v1 API, which `admin::preheats` implements.
 
 use std::sync::Arc;
 
@@ -20,7 +20,7 @@ const JOBS_PATH: &str = "/oapi/v1/jobs";
 
 /// How many leading hex digits of a preheat's ID form its job number, which is the job's `id` in
 /// this API. 13 digits are 52 bits, which every JSON parser can represent exactly.
-const DIGITS: usize = 13;
+const JOB_NUMBER_HEX_DIGITS: usize = 13;
 
 /// A job request. Other Dragonfly fields, such as timeouts and clusters, are ignored.
 #[derive(Deserialize)]
@@ -49,6 +49,8 @@ struct JobArgs {
     /// The nodes to preheat: all of them if the value is `all_peers`, and otherwise only this one.
     #[serde(default)]
     scope: Option<String>,
+    /// Whether the nodes also unpack the image. Harbor does not send this field, and the
+    /// repository's `unpack` setting then applies.
     #[serde(default)]
     unpack: Option<bool>,
 }
@@ -75,7 +77,7 @@ struct JobResult<'a> {
 struct JobFailure<'a> {
     state: &'static str,
     error: &'a str,
-    /// A field of Dragonfly's format, for which darter has no content.
+    /// A field of Dragonfly's format, for which darter has no content. It serialises as `[]`.
     results: [(); 0],
 }
 
@@ -122,7 +124,7 @@ pub(super) async fn handle(request: Request<Incoming>, preheats: &Arc<Preheats>)
         },
         (Method::GET, Some(job_number)) => {
             let preheat_id = job_number.parse().ok().and_then(|number: u64| {
-                let id_prefix = format!("{number:0DIGITS$x}");
+                let id_prefix = format!("{number:0JOB_NUMBER_HEX_DIGITS$x}");
                 preheats.find_full_id(&id_prefix)
             });
             match preheat_id.and_then(|id| preheats.status_of(&id)) {
@@ -173,7 +175,7 @@ fn job_reply(status: &PreheatStatus) -> JobReply<'_> {
         results: [],
     });
     JobReply {
-        id: u64::from_str_radix(&status.id[..DIGITS], 16).unwrap_or_default(),
+        id: u64::from_str_radix(&status.id[..JOB_NUMBER_HEX_DIGITS], 16).unwrap_or_default(),
         created_at: &status.start_time,
         updated_at: status.finish_time.as_ref().unwrap_or(&status.start_time),
         kind: "preheat",

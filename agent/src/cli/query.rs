@@ -25,13 +25,14 @@ pub(super) async fn fetch_misses(agent: &AdminArgs) -> Value {
     agent.get("/api/v1/missed").await.unwrap_or_default()
 }
 
-/// Fetches the upstreams that are down, and the stale responses. Returns an empty view after any
-/// error, as when an older agent does not serve this path.
+/// Fetches the upstreams that are down, and the list of the stale responses that the agent has
+/// served. Returns an empty view after any error, as when an older agent does not serve this path.
 pub(super) async fn fetch_outages(agent: &AdminArgs) -> OutagesView {
     parse_or_default(&agent.get("/api/v1/outages").await.unwrap_or_default())
 }
 
-/// Deserializes a response. `T` is the type that an agent of this release has serialized.
+/// Deserializes a response. `T` is this release's type for it, so the response of an agent of
+/// another release may not fit.
 pub(super) fn parse<T: DeserializeOwned>(response: &Value) -> anyhow::Result<T> {
     T::deserialize(response)
         .context("the agent's answer cannot be read; use the agent's own release")

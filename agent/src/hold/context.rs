@@ -94,11 +94,11 @@ impl From<String> for HoldError {
 
 /// The state that all entries of a node share.
 pub(super) struct HoldContext {
-    /// Entries are downloaded by preheat jobs, which need this context.
+    /// The shared state of preheat jobs. Such a job downloads each entry.
     pub(super) preheats: PreheatContext,
     pub(super) status: Arc<HoldStatus>,
     pub(super) disk: Arc<FolderDisk>,
-    /// All blocking work on the disk, so that the agent can wait for it.
+    /// All blocking work on the disk. The agent waits for it to end before a successor starts.
     disk_jobs: TaskTracker,
     /// The work on the disk that has begun since the last [`Self::finish_disk_work`].
     recent_disk_jobs: std::sync::Mutex<TaskTracker>,
@@ -153,10 +153,11 @@ impl HoldContext {
         lock.lock_owned().await
     }
 
-    /// Returns the preheat that fetches an entry to this node. For an image it also returns the
-    /// current digest, if the registry reports it. The credentials are read anew each time. Like
-    /// the kubelet, this tries each password of a pull Secret until one works. The preheat records
-    /// in `stale_responses` whether it has got a stale response.
+    /// Returns the preheat that fetches an entry to this node. For an image, this also returns the
+    /// digest that its tag has now, if the registry reports it. The preheat then fetches that
+    /// digest, even if the tag moves. Each call reads the credentials from the entry's `login_file`
+    /// again. Like the kubelet, it tries each password of a pull Secret until one works. The
+    /// preheat records in `stale_responses` whether it has got a stale response.
     pub(super) async fn build_preheat_job(
         &self,
         entry: &HoldEntry,
@@ -197,7 +198,7 @@ impl HoldContext {
             }
         }
         // The entry counts as refused only if all of its passwords are, so any other failure is
-        // returned in preference to a refusal.
+        // returned in preference to a refusal (`false` sorts first).
         let failure = failures.into_iter().min_by_key(HoldError::is_refusal);
         Err(failure.unwrap_or_else(|| "the login has no password".to_owned().into()))
     }

@@ -4,20 +4,20 @@
 //! A datagram has these fields, with their lengths in bytes:
 //!
 //! ```text
-//! version 1 | kind 1 | key id 4 | salt 16 | counter 8 | AES-256-GCM ciphertext | tag 16
+//! version (1) | kind (1) | key id (4) | salt (16) | counter (8) | ciphertext | tag (16)
 //! ```
 //!
-//! The header is authenticated along with the ciphertext. The key is derived from a secret of the
-//! key ring ([`ClusterKeys`]) and a random salt, which the sender generates each time that it
-//! starts. The counter serves as the cipher's nonce and as the position in the receiver's replay
-//! window.
+//! The cipher is AES-256-GCM. The header, which is everything before the ciphertext, is
+//! authenticated too. The key is derived from a secret of the key ring ([`ClusterKeys`]) and a
+//! random salt, which the sender generates each time that it starts. The counter serves as the
+//! cipher's nonce and as the position in the receiver's replay window.
 //!
 //! A datagram with an unknown salt may be a replay from an earlier start of its sender, so the
 //! sender must first answer a *challenge*. The receiver queues the datagrams, and asks the sender
 //! to seal a random value, the challenge's nonce, under the same salt. When that answer arrives,
-//! the salt is *proven* and the datagrams are delivered. Answering requires no trust in the
-//! challenger, so two members that challenge each other both succeed. A lost challenge is resent
-//! when the next datagram arrives.
+//! the salt is *proven* and the datagrams are delivered. A member answers even if the challenger's
+//! own salt is not proven yet, so two members that challenge each other both succeed. A lost
+//! challenge is resent when the next datagram arrives.
 //!
 //! The caller provides sockets, time and randomness. Source addresses prove nothing and are not
 //! used.
@@ -245,13 +245,13 @@ impl Sealer {
     }
 }
 
-/// A salt that is proven to belong to a running member.
+/// A sender that has answered a challenge for its salt.
 struct ProvenSender {
     key: LessSafeKey,
     window: ReplayWindow,
 }
 
-/// A salt that is being challenged.
+/// A sender that has not yet answered the challenge for its salt.
 struct PendingSender {
     key: LessSafeKey,
     nonce: [u8; CHALLENGE_NONCE_BYTES],
@@ -408,8 +408,9 @@ impl Opener {
         }
     }
 
-    /// Accepts a salt that has sealed our nonce. The answer's counter becomes the highest of the
-    /// replay window. The queued datagrams are delivered if they are within that window.
+    /// Marks the sender's salt as proven, if its answer has the nonce of our pending challenge. The
+    /// answer's counter becomes the highest of the replay window. The queued datagrams are
+    /// delivered if they are within that window.
     fn handle_answer(
         &mut self,
         now: Instant,
@@ -441,8 +442,8 @@ impl Opener {
     }
 }
 
-/// Builds a challenge. It names the salt that must seal the nonce, so no other member can answer
-/// it.
+/// Builds a challenge. It names the salt under which the nonce must be sealed, so members with
+/// another salt ignore it.
 fn challenge(
     sender: &SenderKeyId,
     nonce: &[u8; CHALLENGE_NONCE_BYTES],

@@ -1,8 +1,8 @@
 //! A YAML document as a tree in which every key and value has its line and column.
 //!
-//! Typed deserialisation stops at the first error, but a tree can be walked to the end. Scalars
-//! keep their text as written, so 1.10 stays 1.10 and the parser of each configuration key
-//! interprets that text.
+//! Typed deserialisation stops at the first error, but a walk over a tree can report all problems
+//! at once. Scalars keep their text as written, so 1.10 stays 1.10 and the parser of each
+//! configuration key interprets that text.
 
 use std::fmt;
 
@@ -83,14 +83,14 @@ impl YamlValue {
 
 /// Parses a document. An empty document is [`YamlValue::Null`].
 ///
-/// # Errors Fails if the text is not YAML. There is then no tree, so no other problem can be
-/// reported.
+/// # Errors
+/// Fails if the text is not YAML. There is then no tree, so no other problem can be reported.
 pub(super) fn parse(text: &str) -> Result<YamlNode, Problem> {
     let options = serde_saphyr::options! {
         // Despite its name, this policy makes the library pass on both entries of a duplicate key,
         // so that the duplicate is reported with the other problems.
         duplicate_keys: DuplicateKeyPolicy::LastWins,
-        // A configuration this small does not need YAML's merge key `<<`, so that is reported as an
+        // A configuration this small does not need YAML's merge key `<<`, so `<<` is reported as an
         // unknown key.
         merge_keys: MergeKeyPolicy::AsOrdinary,
         emit_comments: false,
@@ -98,7 +98,7 @@ pub(super) fn parse(text: &str) -> Result<YamlNode, Problem> {
         // each configuration key knows which is meant.
         non_finite_float_policy: NonFiniteFloatPolicy::PassThrough,
     };
-    // Templates can leave a separator after the last document.
+    // A template can leave the document separator `---` at the end of the text.
     let text = text.trim_end();
     let text = text.strip_suffix("\n---").unwrap_or(text);
     match serde_saphyr::from_str_with_options::<Spanned<RawYaml>>(text, options) {
@@ -120,7 +120,7 @@ pub(super) fn parse(text: &str) -> Result<YamlNode, Problem> {
                 return Err(Problem::new(location, no_key, message));
             }
             let message = one_line(&error.render_with_formatter(&UserMessageFormatter));
-            // Drop the position, which the problem already has.
+            // The library's message ends in the position, which `location` already has.
             let message = message
                 .rsplit_once(" at line ")
                 .map_or(message.as_str(), |(message, _)| message);

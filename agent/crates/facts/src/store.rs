@@ -5,10 +5,10 @@
 //! within that scope, such as a tag or a grant. Two members, the scope's *homes*, get a copy of
 //! most facts (see [`Subject::is_replicated`]).
 //!
-//! `table` holds the facts in memory, and this file saves them. `exchange` replicates them, and
-//! finds the newest among the members. `collect` fetches the facts of many images at once. `keys`
-//! keeps grants findable after a rotation of the cluster's secret, and `hot_restart` forwards facts
-//! to the agent's successor.
+//! This file saves the facts, and its submodules do the rest. `table` holds the facts in memory.
+//! `exchange` replicates them, and finds the newest among the members. `collect` fetches the facts
+//! of many images at once. `keys` keeps grants findable after a rotation of the cluster's secret,
+//! and `hot_restart` forwards facts to the agent's successor.
 
 mod collect;
 mod exchange;
@@ -59,16 +59,17 @@ const SAVE_BYTES_PER_SECOND: f64 = 100_000.0;
 /// How often expired grants are removed from a file that does not change otherwise.
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(3600);
 
-/// How often old grants for single images are removed, if this node does not have those images.
+/// How often the node removes the old lasting grants for images that it does not have.
 const ABSENT_IMAGES_INTERVAL: Duration = Duration::from_secs(24 * 3600);
 
 /// The most scopes whose changes are published at one time. To *publish* a fact is to replicate it
 /// to other members.
 const CONCURRENT_PUBLICATIONS_MAX: usize = 32;
 
-/// The most messages into which one [`FactStore::fetch`] splits its subjects. Facts name a client's
-/// credentials by one hash for each key in [`KeysOutlastingRotation`], and this is enough to ask
-/// about all those hashes. Subjects that do not fit are not fetched.
+/// The most messages into which one [`FactStore::fetch`] splits its subjects. One client needs
+/// several subjects, because its credentials have a different hash under each present or former
+/// secret (see [`KeysOutlastingRotation`]). This many messages are enough for all those subjects.
+/// Subjects that do not fit are not fetched.
 const FETCH_MESSAGES_MAX: usize = 4;
 
 /// The number of manifests that are queued for a slow subscriber of
@@ -81,7 +82,9 @@ pub struct FactStore {
     keys: KeysOutlastingRotation,
     /// `None` keeps the facts in memory only.
     directory: Option<PathBuf>,
+    /// See [`Self::needs_migration`].
     needs_migration: bool,
+    /// See [`Self::credentials_ttl`].
     credentials_ttl: Option<Duration>,
     /// The changes that have not been sent to their homes yet.
     unpublished: Mutex<BTreeMap<Scope, BTreeMap<Subject, FactChange>>>,
@@ -175,7 +178,8 @@ impl FactStore {
         self.merge_first_hand_fact(scope, subject, Fact::withdrawn(at), should_publish);
     }
 
-    /// Fetches the cluster's newest facts about up to 128 subjects into this store.
+    /// Fetches the cluster's newest facts about `subjects` into this store. Subjects after the
+    /// first 128 are ignored (see `FETCH_MESSAGES_MAX`).
     pub async fn fetch(&self, scope: &Scope, subjects: Vec<Subject>) {
         let messages = subjects.chunks(MESSAGE_FACTS_MAX).take(FETCH_MESSAGES_MAX);
         let fetches =
@@ -208,8 +212,8 @@ impl FactStore {
         );
     }
 
-    /// Returns the keyed hashes of the credentials that have a grant or a refusal for a whole
-    /// repository. Short-lived tokens are left out.
+    /// Returns the grantees that have a grant or a refusal for the whole repository `scope`. Only
+    /// long-lived credentials, such as passwords, count. Tokens and anonymous clients do not.
     #[must_use]
     pub fn grantees_with_credentials(&self, scope: &Scope) -> Vec<Grantee> {
         let table = lock(&self.exchange.table);
@@ -246,8 +250,8 @@ impl FactStore {
         }
     }
 
-    /// Returns the repository as image names spell it, if its registry is *trusted*, which means
-    /// that the operator has listed it in the configuration.
+    /// Returns the name of the repository `scope` as image names spell it, if its registry is
+    /// trusted.
     pub fn trusted_repository_name(&self, scope: &Scope) -> Option<String> {
         let table = lock(&self.exchange.table);
         trusted_image_repository(table.scopes().get(scope)?).map(str::to_owned)
@@ -266,11 +270,8 @@ impl FactStore {
         let before = self.get(scope, &subject);
         self.exchange.merge(scope, [(subject.clone(), fact)]);
         let after = self.get(scope, &subject);
-        if should_publish
-            && !after.is_empty()
-            && subject.is_replicated()
-            && self.exchange.members.roster().is_some()
-        {
+        let is_in_cluster = || self.exchange.members.roster().is_some();
+        if should_publish && !after.is_empty() && subject.is_replicated() && is_in_cluster() {
             let mut unpublished = lock(&self.unpublished);
             let changes = unpublished.entry(scope.clone()).or_default();
             let change = changes.entry(subject).or_insert(FactChange {
@@ -307,8 +308,8 @@ impl FactStore {
         self.needs_migration
     }
 
-    /// Erases the values about these subjects from this node, keeps the times of their last
-    /// withdrawals, and has the file written again.
+    /// Erases the values of this node's facts about `subjects`, and has the file written again.
+    /// Each fact keeps the time of its last withdrawal.
     pub fn erase_values(&self, subjects: Vec<(&Scope, Subject)>) {
         for (scope, subject) in subjects {
             let withdrawal = Fact::withdrawn(self.get(scope, &subject).withdrawn_at);
@@ -412,9 +413,9 @@ pub fn trusted_image_repository(facts: &BTreeMap<Subject, Fact>) -> Option<&str>
     }
 }
 
-/// Encodes the facts with an extra, empty scope, which marks the file as migrated. Release 0.3.0
-/// can read such a file, and leaves the mark out when it writes, so its file is migrated again
-/// after a rollback.
+/// Encodes the facts with an extra, empty scope, which marks the file as migrated. After a
+/// rollback, release 0.3.0 can read such a file, and leaves the mark out when it writes. The file
+/// is thus migrated again after the next upgrade.
 fn encode(scopes: &ScopedFacts) -> postcard::Result<Vec<u8>> {
     let mark = Scope::for_server("");
     let no_facts = BTreeMap::new();

@@ -1,7 +1,8 @@
 //! One credential provider: caches its responses, and decides when its program (the `Plugin`) runs.
 //!
-//! A *run* here is one execution of that program. Each registry has one run at a time, so
-//! concurrent callers share a response if it covers their repositories. A response's `cacheKeyType`
+//! A *run* here is one execution of that program. A repository's name includes its registry, as in
+//! `registry.example.org/team/app`. Only one run at a time is made for each registry, so concurrent
+//! callers share a response if it covers their repositories. A response's `cacheKeyType`
 //! (`CacheScope`) says whether it covers one repository, one registry or all registries. A failure
 //! delays only the runs for its own registry, because a provider may fail at one registry and work
 //! at another.
@@ -63,14 +64,16 @@ pub(crate) struct CachedResponse {
     serial: u64,
     issued_at: Instant,
     cache_duration: Duration,
-    /// Whether a registry has refused this response's password, or the password that this response
-    /// was fetched to replace. The response is then reused while it is recent, even beyond its
-    /// `cache_duration`, so that a registry that goes on refusing cannot cause a run per request.
+    /// Whether a registry has refused a password for a repository that this response covers. The
+    /// refused password may be this response's own, or an earlier one. The response is then reused
+    /// while it is recent, even beyond its `cache_duration`, so that a registry that goes on
+    /// refusing cannot cause a run per request.
     follows_refusal: AtomicBool,
 }
 
 impl Provider {
-    /// Creates a provider, which has a problem from the start if its program is missing. Blocking.
+    /// Creates a provider. If its program is missing or not executable, `problem` says so from the
+    /// start. Blocking.
     pub(crate) fn new(plugin: Plugin) -> Self {
         let capacity = NonZeroUsize::new(ENTRIES_MAX).unwrap_or(NonZeroUsize::MIN);
         let state = ProviderState {
@@ -82,7 +85,8 @@ impl Provider {
             problem: Mutex::default(),
         };
         if let Err(error) = access(&state.plugin.program, Access::EXEC_OK) {
-            state.report_problem(&PluginError::Io(error.into()), None);
+            let no_registry = None;
+            state.report_problem(&PluginError::Io(error.into()), no_registry);
         }
         Self {
             state: Arc::new(state),
@@ -95,6 +99,7 @@ impl Provider {
         self.state.plugin.matches(repository)
     }
 
+    /// Returns the cause and the remedy of the last failure, unless a run has succeeded since.
     pub(crate) fn problem(&self) -> Option<String> {
         lock(&self.state.problem).clone()
     }
@@ -112,8 +117,8 @@ impl Provider {
     }
 
     /// Returns the response for `repository`, or `None` if the provider fails. `refused` is a
-    /// password that a registry has just refused, if any. A cached response is then used only if it
-    /// is recent, or if it has not expired and has a different password.
+    /// password that a registry has just refused, if any. With `refused`, a cached response is used
+    /// only if it is recent, or if it has not expired and has another password than `refused`.
     pub(crate) async fn cached_or_new_response(
         &self,
         repository: &str,

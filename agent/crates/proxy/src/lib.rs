@@ -6,22 +6,25 @@
 //! request then passes through the four steps of `pipeline`:
 //!
 //! 1. `identify` parses it into a `ClientRequest`: who asks, for what, and which server is
-//! contacted. 2. The adapter for its kind of upstream describes the requested item. The adapters
-//! are `registry`, `file`, `hub` (models), `index` (Python packages), `s3` and `other` (everything
-//! else). `authorize` decides whether the client may have the item, and `outage` whether the client
-//! gets a stale response while the upstream is down. 3. `open` reads the item from the swarm. If
-//! the swarm cannot serve it, `forward` asks the upstream. 4. `respond` turns the outcome into a
-//! response, and records the reason if the swarm was not used.
+//!    contacted.
+//! 2. The adapter for its kind of upstream describes the requested item. The adapters are
+//!    `registry`, `file`, `hub` (models), `index` (Python packages), `s3` and `other` (everything
+//!    else). `authorize` decides whether the client may have the item, and `outage` whether the
+//!    client gets a stale response while the upstream is down.
+//! 3. `open` reads the item from the swarm. If the swarm cannot serve it, `forward` asks the
+//!    upstream.
+//! 4. `respond` turns the outcome into a response, and records the reason if the swarm was not
+//!    used.
 //!
 //! The less obvious of the other modules:
 //!
 //! | module | purpose |
 //! |---|---|
 //! | `background` | runs work that no client waits for |
-//! | `browsers` | keeps web pages away from the agent's own web origin |
+//! | `browsers` | stops a web page in a browser from reading upstreams through the agent |
 //! | `buffers` | has the memory for responses that are buffered whole, such as manifests |
 //! | `clients` | has the accept loop and the limits on connections |
-//! | `confirm` | asks registries to confirm the images that containerd already has |
+//! | `confirm` | asks registries about the images that containerd already has, to get facts for outages |
 //! | `documents` | saves small responses, such as a hub's listings, for outages |
 //! | `framing` | rejects ambiguous requests, to prevent request smuggling |
 //! | `hijack` | intercepts TLS |

@@ -1,8 +1,9 @@
 //! The URLs and the tokens of the agent's own realm, a token service through which clients fetch a
 //! registry's tokens.
 //!
-//! A URL of this realm contains the realm of the registry's own challenge, and is signed. A request
-//! can therefore not make the agent send a password anywhere else.
+//! A URL of the agent's realm contains the URL of the registry's own realm, to which the agent
+//! forwards the client's password. Each URL of the agent's realm is signed, so that nobody can make
+//! the agent send a password to any other server.
 //!
 //! If the agent gets no token from the registry's realm, it issues a *substitute token*. That token
 //! contains the client's password in sealed form. When the client uses the token, the agent signs
@@ -46,11 +47,13 @@ const SIGNATURE_BYTES: usize = 16;
 pub(crate) struct RealmTarget {
     /// The registry that has sent the challenge.
     pub(crate) registry: Server,
-    /// The path before the registry's `/v2/`.
+    /// The path before the registry's `/v2/`. It is usually empty, but a server such as Artifactory
+    /// uses it to serve several registries on one host.
     pub(crate) path_before_v2: String,
-    /// The registry's path that the client's `/v2` is mapped to, followed by any
-    /// [`UpstreamRequest::repository_name_suffix`], which tells apart two registries behind one
-    /// pull-through cache. The field is empty if the client uses the registry's own URLs.
+    /// The path that replaces the client's `/v2` in requests to the registry, such as `/v2/hub`. It
+    /// is followed by any [`UpstreamRequest::repository_name_suffix`], which tells apart two
+    /// registries behind one pull-through cache. The field is empty if the client uses the
+    /// registry's own URLs, and not the agent as a mirror.
     pub(crate) base_path: String,
     /// The repository that the client had asked for. It is empty for a request for `/v2/`.
     pub(crate) repository_name: String,
@@ -64,16 +67,18 @@ pub(crate) struct RealmTarget {
 
 /// The keys for URLs, tokens and node passwords. A *node password* is a registry's password from
 /// the runtime's configuration, which the runtime sends the agent in sealed form. The keys are the
-/// same after a restart, so that a running pull survives one.
+/// same after a restart of the agent, so a client can go on using its URL and its token.
 pub(crate) struct RealmKeys {
-    /// The keys of the cluster's first secret, with which this agent signs and seals.
+    /// The keys of the first of the cluster's configured secrets, with which this agent signs and
+    /// seals.
     current: DerivedKeys,
     /// The keys of the cluster's other secrets. Clients may still have URLs and tokens that were
     /// made with them.
     accepted: Vec<DerivedKeys>,
     /// The keys that are derived from the node's own key.
     node: DerivedKeys,
-    /// Stores the key of the last node password (see `open_node_password`).
+    /// Stores, for each server, the key that has last opened a node password (see
+    /// `open_node_password`).
     facts: Arc<FactStore>,
 }
 
@@ -105,9 +110,10 @@ impl RealmKeys {
         }
     }
 
-    /// Signs a client's credentials other than `Authorization`, such as a cookie. A gateway may
-    /// build its challenge from such a header, so the realm's URL includes this signature. The
-    /// agent recognises a client at that URL only if the client sends the same credentials there.
+    /// Signs a client's credentials other than `Authorization`, such as a cookie. A gateway's
+    /// challenge may depend on such credentials, so the URL of the agent's realm includes this
+    /// signature. The agent issues a substitute token at that URL only if the client sends the same
+    /// credentials again.
     pub(crate) fn client_signature(&self, client: &UpstreamRequest) -> String {
         match other_credentials_text(client) {
             Some(text) => format!("{}.{}", self.current.sign(&text), self.node.sign(&text)),
@@ -132,19 +138,21 @@ impl RealmKeys {
     pub(crate) fn signed_path(&self, target: &RealmTarget) -> String {
         let RealmTarget {
             registry,
-            path_before_v2: prefix,
+            path_before_v2,
             base_path,
-            repository_name: name,
+            repository_name,
             realm,
-            client_signature: client,
+            client_signature,
         } = target;
         let realm = realm.as_ref().map(Uri::to_string).unwrap_or_default();
-        let fields = format!("{registry} {prefix} {base_path} {name} {realm}");
-        let own_signature = self.node.sign(format!("{fields} {client}").as_bytes());
-        // The signature with the node's own key is appended to the last field, the URL of the
-        // registry's realm, as a fragment. An agent of an earlier release parses it as part of that
-        // URL, where a fragment has no effect.
-        let text = format!("{fields}#{own_signature} {client}");
+        let fields = format!("{registry} {path_before_v2} {base_path} {repository_name} {realm}");
+        let node_signature = self
+            .node
+            .sign(format!("{fields} {client_signature}").as_bytes());
+        // The signature with the node's own key is appended to `realm`, the last of `fields`, as a
+        // URL fragment. An agent of an earlier release parses it as part of the URL of the
+        // registry's realm, where a fragment has no effect.
+        let text = format!("{fields}#{node_signature} {client_signature}");
         let signature = self.current.sign(text.as_bytes());
         format!("{REALM_PATH}{signature}/{}", URL_SAFE_NO_PAD.encode(text))
     }
@@ -206,9 +214,7 @@ impl RealmKeys {
             .tokens
             .seal(&headers, &audience, SUBSTITUTE_TOKEN_TTL)?;
         Some(format!(
-            "{SUBSTITUTE_PREFIX}{shared}~{own}",
-            shared = sealed_for_cluster,
-            own = sealed_for_node
+            "{SUBSTITUTE_PREFIX}{sealed_for_cluster}~{sealed_for_node}"
         ))
     }
 
@@ -226,7 +232,8 @@ impl RealmKeys {
         };
         let password = sealed_passwords.find_map(open)?.remove(AUTHORIZATION);
         // The client has got this token by sending all its credentials to the agent's realm, so the
-        // registry's token service may get them all too.
+        // agent may send them all to the registry's realm: the password, and also the credentials
+        // in other headers, such as a gateway's API key.
         Some(Delegation::new(Owner::ClientWithHeaders, password))
     }
 
@@ -253,10 +260,10 @@ impl RealmKeys {
 
     /// Returns the node password that was sealed for `server`.
     ///
-    /// The runtime's configuration files keep a sealed value after the secret that sealed it has
-    /// been retired. So the node stores the key that has opened the last value for each server. The
-    /// stored key is masked with that sealed value, so unmasking it with any other value gives a
-    /// useless key.
+    /// The runtime's configuration files keep a sealed password even after a rotation has removed
+    /// the secret that sealed it. So for each server, the node stores the key that has last opened
+    /// a password. The stored key is masked with that sealed password, so that it can open no
+    /// other.
     pub(crate) fn open_node_password(&self, server: &Server, sealed: &str) -> Option<HeaderValue> {
         let scope = Scope::for_server(server);
         let subject = Subject::Document("node login".to_owned());

@@ -23,12 +23,12 @@ use toml_edit::{Array, DocumentMut, Item, Table, Value, value};
 use super::read::parse_toml;
 use super::root::FsRoot;
 
-/// The file in a registry's directory.
+/// The name of the settings file in a registry's directory.
 pub(super) const HOSTS_FILE: &str = "hosts.toml";
 
 /// The file name of the agent's CA or certificate in the certificate directories of docker and
-/// CRI-O. `darter node configure --undo` for docker removes the file, so containerd's settings must
-/// not refer to it.
+/// CRI-O. containerd's `config_path` may include docker's directory, but no `hosts.toml` for
+/// containerd may refer to this file, because `darter node configure --undo` for docker removes it.
 pub(super) const AGENT_CERT_FILE: &str = "darter.crt";
 
 /// The subdirectory whose settings apply to all registries without a subdirectory of their own.
@@ -92,8 +92,9 @@ impl HostsConfig {
                 config.is_from_toml = true;
                 config.document = parse_toml(&file, Some(&text))?;
                 // containerd 1.7.31 and earlier reject a file without a `host` table, and read the
-                // certificate files instead. Adding the agent as a host creates that table, so the
-                // file must then list those certificates itself. See `getSortedHosts` in
+                // certificate files instead. Adding the agent as a host creates that table.
+                // containerd then stops reading the certificate files, so `hosts.toml` must list
+                // them. See `getSortedHosts` in
                 // <https://github.com/containerd/containerd/blob/v1.7.31/remotes/docker/config/hosts.go>
                 if !config.document.contains_key("host") {
                     for (key, paths) in
@@ -125,7 +126,8 @@ impl HostsConfig {
         Ok(config)
     }
 
-    /// Removes the entry for the host at `url`, so that a copy of the document does not inherit it.
+    /// Removes the host at `url` from `document`. This keeps an inherited host, such as the agent
+    /// in `_default`, out of the registry's own `hosts.toml`.
     pub(super) fn remove_host(&mut self, url: &str) {
         let Some(hosts) = self.document.get_mut("host").and_then(Item::as_table_mut) else {
             return;

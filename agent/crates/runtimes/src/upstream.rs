@@ -27,14 +27,16 @@ pub(super) struct UpstreamHost {
     /// The `capabilities` of the agent's entry, which are `pull` and perhaps `resolve`. A mirror
     /// may be trusted to serve layers but not to resolve tags.
     pub(super) capabilities: Vec<&'static str>,
-    /// The headers that containerd sends to that host. It is to send them to the agent, which
-    /// forwards them.
+    /// The headers that containerd sends to the replaced host. The agent's entry gets them too, so
+    /// that containerd sends them to the agent, which forwards them.
     pub(super) headers: Option<InlineTable>,
     /// Whether the host is the operator's mirror rather than the registry.
     pub(super) is_operator_mirror: bool,
-    /// Whether containerd never resolves a tag at the registry itself, even if all mirrors fail.
+    /// Whether the client, containerd, never falls back to the registry itself to resolve a tag,
+    /// even if all mirrors fail.
     pub(super) client_has_no_fallback: bool,
-    /// Messages for the operator about that host's settings which the agent does not support.
+    /// Messages for the operator about the settings of the replaced host that the agent does not
+    /// support.
     pub(super) notes: Vec<String>,
 }
 
@@ -122,14 +124,14 @@ pub(super) fn find(
     {
         return Ok(upstream);
     }
-    // The agent does not use the mirror, so the rest builds the error. `via` is the setting that
-    // would make it use the mirror.
-    let shown = file.display();
+    // The agent does not use the mirror, so the rest of this function builds the error. `via` is
+    // the value of `registries.HOST.via` that would make the agent use the mirror.
+    let file = file.display();
     let base_url =
         base_url.filter(|base_url| base_url.path().split('/').any(|segment| segment == "v2"));
     let Some(via) = base_url.map(url::redact) else {
         bail!(
-            "{shown} uses {url} for images of {host}, but the agent cannot use it because its path \
+            "{file} uses {url} for images of {host}, but the agent cannot use it because its path \
              has no /v2. Leave {host} out by listing the other registries with --registry"
         );
     };
@@ -138,7 +140,7 @@ pub(super) fn find(
         .iter()
         .map(|note| format!("\n{note}"))
         .collect();
-    let cause = format!("{shown} uses {url} for images of {host}, and the agent would bypass it");
+    let cause = format!("{file} uses {url} for images of {host}, and the agent would bypass it");
     let remedy = format!(
         "either remove {host} from the agent's registries, or add this to its configuration and \
          reload it:\nregistries:\n  \"{}\": {{via: \"{via}\"}}{unsupported}",
@@ -147,14 +149,14 @@ pub(super) fn find(
     Err(Problem::new(cause, remedy).into())
 }
 
-/// Returns whether a host's URL in a `hosts.toml` names the agent. It may end in the API's root.
+/// Returns whether a host's URL in a `hosts.toml` names the agent. The URL may end in `/v2`.
 fn is_agent(url: &str, agent_url: &str) -> bool {
     url.trim_end_matches('/').trim_end_matches("/v2") == agent_url
 }
 
 /// Returns the URL of the first host that containerd would ask for pulls before the agent at
-/// `agent_url`. `text` is the content of a `hosts.toml`. Returns `None` if there is none, or if the
-/// agent is not listed.
+/// `agent_url`. `text` is the content of a `hosts.toml`. Returns `None` if there is no such host,
+/// or if the agent is not listed.
 pub(super) fn host_before_agent(text: &str, agent_url: &str) -> Option<String> {
     let document = text.parse().ok()?;
     let hosts = hosts_in_order(&document);
@@ -186,7 +188,8 @@ pub(super) fn for_default_directory(document: &DocumentMut) -> UpstreamHost {
 /// Returns a host's `header` table as an inline table.
 fn headers(entry: &Table) -> Option<InlineTable> {
     let headers = entry.get("header")?.as_table_like()?.iter();
-    // `decorated` replaces any comments around a value, which an inline table cannot have.
+    // An inline table cannot contain comments, so `decorated` replaces whatever surrounds a value
+    // with one leading space.
     let headers = headers
         .filter_map(|(name, header)| Some((name, header.as_value()?.clone().decorated(" ", ""))));
     Some(headers.collect())

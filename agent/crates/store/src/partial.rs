@@ -8,7 +8,8 @@
 //! A new blob may have pieces in a write buffer instead of the files. Those pieces are in memory,
 //! and are lost when the blob's files are closed.
 //!
-//! This module does not verify bytes. Only [`super::verify`] may use the bytes that it reads.
+//! This module does not verify bytes. So only [`super::verify`] may use the bytes that are read
+//! here.
 
 use std::fs::File;
 use std::io::{self, IoSliceMut};
@@ -177,9 +178,9 @@ impl BlobFiles {
             .get_or_init(|| space.add(&self.data));
     }
 
-    /// Records in the journal whether only ranges of the blob are wanted. Releases up to 0.2.0 drop
-    /// such a blob after a downgrade, and this release does not act on the flag (see
-    /// `journal::SPARSE_MAGIC`).
+    /// Records in the journal whether only some ranges of the blob are wanted. The flag matters
+    /// only after a downgrade: it makes releases up to 0.2.0 drop the blob, and not allocate disk
+    /// space for its whole length (see `journal::SPARSE_MAGIC`).
     pub(super) fn set_journal_sparse_flag(&self, is_sparse: bool) -> io::Result<()> {
         let header = if is_sparse {
             journal::encode_sparse_header(&self.task, &self.geometry)
@@ -336,8 +337,8 @@ impl BlobFiles {
         self.buffer.get().map_or(0, WriteBuffer::piece_count)
     }
 
-    /// Drops the bytes of the buffered pieces before `end` without writing them. This is for a
-    /// stream-only blob.
+    /// Drops the bytes of the buffered pieces that come before the piece `end`, and never writes
+    /// them. A transient blob calls this for the pieces that have been read and hashed.
     pub(super) fn drop_buffered_before(&self, end: PieceIndex) {
         if let Some(buffer) = self.buffer.get() {
             buffer.drop_bytes_before(end);
@@ -462,8 +463,8 @@ impl BlobFiles {
         outcome
     }
 
-    /// Expires old verifications, as closing and reopening the files would. Call it for files that
-    /// stay open while no reader uses them.
+    /// Forgets the checks if they are too old, as closing and reopening the files would. Call it
+    /// for files that stay open while no reader uses them.
     pub(super) fn expire_checks(&self) {
         lock(&self.checked).expire();
     }
@@ -489,8 +490,8 @@ impl BlobFiles {
         lock(&self.checked).insert(piece, checked_at);
     }
 
-    /// Drops a piece that no client needs from the page cache, leaving the memory to other
-    /// processes.
+    /// Drops a piece from the page cache. Call it for a piece that no client needs, to leave the
+    /// memory to other processes.
     pub(super) fn drop_from_page_cache(&self, piece: PieceIndex) {
         let length = NonZeroU64::new(u64::from(self.geometry.piece_length(piece)));
         // This is only a hint.
@@ -505,8 +506,8 @@ impl BlobFiles {
     /// Makes both files durable.
     ///
     /// Rule S7 in docs/dev/requirements.md requires that a failed close is noticed, as well as a
-    /// failed sync. The descriptors stay open here, but after this sync, closing them has no error
-    /// left to report about the bytes written so far.
+    /// failed sync. The result of the later close is not checked, because this sync already reports
+    /// any error about the bytes written so far.
     pub(super) fn sync(&self) -> io::Result<()> {
         self.data.sync_all()?;
         self.journal.sync_all()

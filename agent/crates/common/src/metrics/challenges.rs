@@ -14,10 +14,10 @@ use crate::lock::lock;
 /// clients can ask for any number of image names.
 const CHALLENGES_MAX: usize = 128;
 
-/// How long a challenge that names no image is listed as unanswered. It must expire, because the
-/// agent cannot tell which pull it belongs to. It may even be from a `docker login` that has
-/// succeeded. A kubelet repeats a failed pull every five minutes, which renews the challenge in
-/// time.
+/// How long a challenge that names no image is listed as unanswered. It must expire, because it
+/// need not stand for a failed pull: a successful `docker login` leaves such a challenge too. The
+/// challenge of a pull that keeps failing stays listed, because a kubelet repeats that pull every
+/// five minutes.
 const NO_IMAGE_TTL: Duration = Duration::from_secs(15 * 60);
 
 /// The latest challenge for one image.
@@ -48,7 +48,8 @@ impl Challenge {
 pub struct ChallengeLog(Mutex<VecDeque<Challenge>>);
 
 impl ChallengeLog {
-    /// Records that `host` has demanded credentials for an image.
+    /// Records that `host` has demanded credentials. `image_name` is empty if the request names no
+    /// image.
     pub fn record(&self, host: &str, image_name: &str) {
         let mut challenges = lock(&self.0);
         challenges.retain(|known| known.host != host || known.image_name != image_name);

@@ -136,8 +136,8 @@ pub struct RequestedItem {
     pub host: String,
     /// The image or file with its host; empty if it is neither.
     pub name: String,
-    /// Whether the request was for a registry's API or its token service. A failed TLS handshake
-    /// counts too.
+    /// Whether the request was for a registry's API or its token service. A client that has
+    /// rejected the agent's certificate has sent no request, and is assumed to want an image.
     pub is_registry_request: bool,
     /// Whether the host is known to be missing from the configuration. A client may then have made
     /// the host up. This is `false` if the request has failed before the host was looked up in the
@@ -180,12 +180,12 @@ pub struct MissRecord {
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Circumstance {
     Ordinary,
-    /// The misses are denials of a kind that a client also gets while it prepares a push to this
-    /// repository. An accepted push removes the record.
+    /// The registry has responded with 401 or 404. A client also gets those when it looks for an
+    /// image that it is about to push. The string is the repository. An accepted push removes the
+    /// record.
     BeforePush(String),
-    /// The host has sent no response, and the cluster has *withheld* the image: it has served no
-    /// stale response, because the outage policy or an earlier refusal by the registry forbids
-    /// that.
+    /// The host has sent no response, and the agent has *withheld* a stale response: it has served
+    /// none, because the outage policy or an earlier refusal by the registry forbids that.
     StaleResponseWithheld,
 }
 
@@ -210,7 +210,8 @@ impl NamedMisses {
 }
 
 impl MissRecord {
-    /// Counts the latest request under its name, and returns the counter of that name's bytes.
+    /// Counts the latest request for the image or file `name`, and returns the counter of the
+    /// bypassed bytes for that name.
     fn count_by_name(&mut self, name: &str) -> Arc<AtomicU64> {
         if !name.is_empty() {
             self.names.retain(|known| known != name);
@@ -242,8 +243,8 @@ impl MissRecord {
     /// because it is normal for a file to bypass the swarm unless one of the `rules` matches it.
     ///
     /// `cache_fits_any_blob` says whether a blob of any size can pass through the cache, in parts
-    /// if need be. If not, a bypass stays a problem even after the swarm has served a layer,
-    /// because a larger layer may still not fit.
+    /// if need be. If not, a bypass (`Uncached`) stays a problem even after the swarm has served
+    /// another layer, because a larger layer may still not fit.
     #[must_use]
     pub fn is_problem(&self, cache_fits_any_blob: bool) -> bool {
         let is_over = self.is_resolved && (cache_fits_any_blob || !self.reason.is_bypass());
@@ -291,8 +292,9 @@ impl MissLog {
         }
     }
 
-    /// Records a miss, with any `detail` beyond the reason. A request that bypasses the swarm is
-    /// logged once per host and reason.
+    /// Records a miss, with any `detail` beyond the reason. A bypass is also logged, but only the
+    /// first for each host and reason. The caller adds the bytes of a bypass's response to the
+    /// returned counter.
     pub fn record_miss(
         &self,
         item: &RequestedItem,
@@ -302,9 +304,10 @@ impl MissLog {
         self.record(item, reason, detail, Circumstance::Ordinary)
     }
 
-    /// Records a request that its host has not answered, and for which the cluster has withheld a
-    /// stale response on purpose. Withholding it is right in an outage, so the miss is no problem
-    /// unless [`Self::record_outage_extent`] says that the host fails only this node.
+    /// Records a request that its host has not answered, and for which the agent has withheld a
+    /// stale response on purpose. The operator cannot fix an outage of the host, so the miss is no
+    /// problem unless [`Self::record_outage_extent`] says that the host is not down for other
+    /// members.
     pub fn record_stale_response_withheld(
         &self,
         item: &RequestedItem,
@@ -419,7 +422,8 @@ impl MissLog {
     pub fn record_success(&self, host: &str, is_layer_from_swarm: bool) {
         let mut records = lock(&self.records);
         // If the agent has refused a request that names no image or file, the record's host may be
-        // a placeholder, for which no request can succeed. So any success resolves that record.
+        // a placeholder such as "a registry without a name". No request to such a host can succeed.
+        // So a success at any host resolves that record.
         let is_affected = |record: &MissRecord| {
             let is_nameless_refusal =
                 record.reason == MissReason::Refused && record.names.is_empty();

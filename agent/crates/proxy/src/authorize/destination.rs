@@ -1,7 +1,7 @@
-//! The *destinations* of a file's redirects: in the chain of redirects, the last URL that is on the
-//! requested server, and the final URL. They are part of the file's task name (see `file::name`),
-//! because a link such as `latest` can move to another file that has the same validator (`ETag` or
-//! `Last-Modified`).
+//! The *destinations* of a file's redirects. These are two URLs from the chain of redirects: the
+//! last one that is on the requested server, and the final one. They are part of the file's task
+//! name (see `file::name`), because a link such as `latest` can move to another file that has the
+//! same validator (`ETag` or `Last-Modified`).
 //!
 //! The signature of a signed URL changes with each request, so the signature's query parameters are
 //! left out of a destination. They are recognised by their names, which can go wrong in two ways.
@@ -49,7 +49,7 @@ pub(super) fn write_to_headers(
     last_on_server: &Uri,
     final_url: &Uri,
 ) {
-    // The upstream may have sent a header of this name.
+    // If the upstream has sent a header of this name, its value must not pass for a destination.
     headers.remove(DESTINATION_HEADER);
     let destinations = [last_on_server, final_url].map(without_scheme_and_signature);
     let requested = without_scheme_and_signature(requested);

@@ -28,8 +28,8 @@ pub(super) struct ClusterJob {
 }
 
 impl ClusterJob {
-    /// Creates a job without claiming it. `name` must begin with a parenthesis, so that no real tag
-    /// has it.
+    /// Creates a job without claiming it. `name` is the made-up tag, such as `(skipped) DIGEST`. It
+    /// must begin with a parenthesis, which no real tag can contain.
     pub(super) fn new(homes: Arc<dyn TagHomes>, repository: &Repository, name: &str) -> Self {
         Self {
             homes,
@@ -38,7 +38,8 @@ impl ClusterJob {
     }
 
     /// Returns whether this node must do the work, because no member is known to have begun it in
-    /// the last `interval`. If so, tells the job's homes that the work has begun.
+    /// the last `interval`. If this node must, the call also tells the homes of the job's tag that
+    /// the work has begun.
     pub(super) async fn try_claim(&self, interval: Duration) -> bool {
         let TagQuery {
             tag, accept_hash, ..
@@ -46,8 +47,9 @@ impl ClusterJob {
         if self.homes.ask(tag, accept_hash, interval).await.is_some() {
             return false;
         }
-        let begun = Some((BEGUN, Instant::now()));
-        self.query.report(&*self.homes, begun).await;
+        let begun_at = Instant::now();
+        let tag_result = Some((BEGUN, begun_at));
+        self.query.report(&*self.homes, tag_result).await;
         true
     }
 }

@@ -7,6 +7,9 @@
 //! 2. Another form of the blob, from the cache or from the members.
 //! 3. The rest of the whole response from the upstream (a *takeover*), if the request allows that.
 //!
+//! Steps 1 and 3 differ for a response that spans several tasks, such as the parts of a file. Step
+//! 1 covers only the current task, and a takeover also covers all later ones.
+//!
 //! A response that may already contain wrong bytes is not continued.
 
 #[cfg(test)]
@@ -95,20 +98,21 @@ impl From<&PullError> for Cause {
 pub(in crate::pull) enum Stage {
     Opening,
     Reading,
-    /// Comparing a chunk with the upstream's bytes, for `Cache-Control: no-cache`.
+    /// Comparing a chunk with the upstream's bytes, because the client has sent `Cache-Control:
+    /// no-cache`.
     ComparingWithUpstream,
 }
 
 /// What is being read, which limits the places where it can continue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::pull) enum Scope {
-    /// A client's range, currently in this form. It can continue at another supplier, or in another
-    /// form.
+    /// A client's range, which is now being read in the given form. It can continue at another
+    /// supplier, or in another form.
     Range(Form),
     /// One task that has no other form, such as a part.
     Task,
-    /// One task that is read for the retired agent which this agent has replaced. The retired agent
-    /// turns to other suppliers itself.
+    /// One task that this agent reads for its predecessor, the retired agent. If the read fails,
+    /// the predecessor turns to other suppliers itself.
     Predecessor,
 }
 
@@ -138,7 +142,8 @@ pub(in crate::pull) enum Supplier {
 pub(in crate::pull) enum Progress {
     /// Nothing of the response has been sent.
     NotBegun,
-    /// This task has delivered nothing, but earlier parts or ranges of the response have.
+    /// This task has delivered nothing, but earlier parts or ranges have, so the response has
+    /// begun.
     Committed,
     /// The first byte took so long that the proxy has sent the headers without it.
     HeadersOnly,
@@ -167,8 +172,8 @@ pub(in crate::pull) enum Continuation {
     ReportWrongBytes,
     /// Read the rest of the response from the upstream.
     UpstreamTakeover,
-    /// No other step is left. After a failure the read ends. After a `Cause` that is no failure,
-    /// the read goes on with its current stream.
+    /// No other step is left. After a failure the read ends. After `Cause::Truncated` or
+    /// `Cause::SignatureExpiring`, which are no failures, the read goes on with its current stream.
     GiveUp,
 }
 
@@ -199,8 +204,9 @@ impl Interruption {
         if !self.scope.may_change_supplier() || self.stage == Stage::ComparingWithUpstream {
             return Vec::new();
         }
-        // Waiting for the successor without a timeout is the last resort. After that step, `cause`
-        // is the successor's error, which must not lead to a new list of suppliers.
+        // Waiting for the successor without a timeout is the last resort. If that step fails,
+        // `range_reader` sets `cause` to the successor's error. No supplier is left then, whatever
+        // that new cause is.
         if self.tried.contains(&wait_for_successor) {
             return Vec::new();
         }
@@ -239,10 +245,12 @@ impl Interruption {
             // The pull's first byte was late, so the upstream may be slow to respond. It gets the
             // same timeout as in a pull.
             Progress::HeadersOnly => Some(times::LONGEST_WAIT),
-            // The cache fails only because the successor owns it now, so the successor is asked.
+            // The cache has failed only because the successor owns it now. So the successor is
+            // asked before the upstream.
             _ if self.has_successor => None,
             Progress::Delivering => Some(UPSTREAM_TIMEOUT),
-            // A later part that finds the cache full waits for space instead.
+            // This leaves out `CacheFull`, because a later part that finds the cache full first
+            // waits for space (see `pull::parts`).
             Progress::Committed if self.cause == Cause::CacheFailed => Some(UPSTREAM_TIMEOUT),
             Progress::Committed | Progress::NotBegun => None,
         }
@@ -255,8 +263,8 @@ impl Interruption {
         };
         let is_opening = self.stage == Stage::Opening;
         let failure = match self.cause {
-            // Only the module `audit`, which checks an excerpt against its blob's digest, can tell
-            // whether an excerpt is wrong. That module tells the cluster itself.
+            // Wrong bytes in an excerpt are not reported here. Only an audit can find them, and the
+            // module `audit` tells the cluster itself.
             Cause::WrongBytes if !is_opening && form != Form::Excerpt => {
                 return Some(Continuation::ReportWrongBytes);
             }
