@@ -43,7 +43,8 @@ const PORT: u16 = 15001;
 /// The positions of the two ends in `BenchNetwork::namespaces`.
 const SERVER_NAMESPACE: usize = 0;
 const CLIENT_NAMESPACE: usize = 1;
-/// The numbers of the two ends. Each is the last byte of that end's address, and seeds its key.
+/// The numbers of the two ends. Each is the last byte of that end's IP address, and the end's key
+/// is derived from it.
 const SERVER_NUMBER: u8 = 1;
 const CLIENT_NUMBER: u8 = 2;
 /// The files that the benchmark writes: a source and a destination for each transport whose name
@@ -52,7 +53,7 @@ const FILE_COUNT: u64 = 6;
 /// The unit of the CPU times in `/proc`.
 const TICKS_PER_SECOND: f64 = 100.0;
 
-/// The transports to measure. The option `--way` and the variables `way` have one of these names.
+/// The transports to measure. The option `--way` and the output's column "way" have these names.
 /// `plain` is bare TCP, and `rustls` is TLS over TCP without darter's code. `tcp` and `quic` are
 /// darter's. With `file-`, the sender reads the pieces from disk, and the receiver hashes and
 /// stores them.
@@ -80,28 +81,28 @@ fn main() {
     let gib: u64 = option_value("--gib").map_or(1, |gib| gib.parse().unwrap());
     // `BenchNetwork::spawn` starts this program again with `--role`, as the server or the client.
     if let Some(role) = option_value("--role") {
-        let way = option_value("--way").unwrap();
+        let transport_name = option_value("--way").unwrap();
         let dir = PathBuf::from(option_value("--dir").unwrap());
         let runtime = tokio::runtime::Builder::new_multi_thread()
             .worker_threads(2)
             .enable_all()
             .build()
             .unwrap();
-        return runtime.block_on(run_role(&role, &way, &dir, gib));
+        return runtime.block_on(run_role(&role, &transport_name, &dir, gib));
     }
     let mtu = option_value("--mtu").unwrap_or_else(|| "1500".to_owned());
-    let selected_ways: Vec<&str> = TRANSPORT_NAMES
+    let selected_names: Vec<&str> = TRANSPORT_NAMES
         .into_iter()
-        .filter(|way| arguments.iter().any(|argument| argument == way))
+        .filter(|transport_name| arguments.iter().any(|argument| argument == transport_name))
         .collect();
-    let ways = if selected_ways.is_empty() {
+    let transport_names = if selected_names.is_empty() {
         TRANSPORT_NAMES.to_vec()
     } else {
-        selected_ways
+        selected_names
     };
     let network = BenchNetwork::new(&mtu);
-    // Touch as much memory as the files will take in the page cache. Otherwise the benchmark would
-    // measure how fast a hypervisor maps pages.
+    // A hypervisor maps each page of memory on its first use, which the benchmark must not measure.
+    // So write once to as much memory as the files will take in the page cache.
     let runtime = tokio::runtime::Builder::new_current_thread()
         .build()
         .unwrap();
@@ -110,8 +111,8 @@ fn main() {
         "MTU {mtu}, {gib} GiB; CPU s per GiB\n{:<14} {:>8} {:>8} {:>8} {:>8}",
         "way", "sender", "receiver", "both", "Gb/s"
     );
-    for way in ways {
-        network.run(way, gib);
+    for transport_name in transport_names {
+        network.run(transport_name, gib);
     }
 }
 
@@ -150,7 +151,7 @@ impl BenchNetwork {
         &self,
         namespace_index: usize,
         role: &str,
-        way: &str,
+        transport_name: &str,
         gib: u64,
     ) -> (Child, BufReader<std::process::ChildStdout>) {
         let mut child = Command::new("ip")
@@ -160,7 +161,7 @@ impl BenchNetwork {
                 "--role",
                 role,
                 "--way",
-                way,
+                transport_name,
                 "--gib",
                 &gib.to_string(),
                 "--dir",
@@ -174,10 +175,12 @@ impl BenchNetwork {
         (child, output)
     }
 
-    fn run(&self, way: &str, gib: u64) {
-        let (mut server, mut server_output) = self.spawn(SERVER_NAMESPACE, "serve", way, gib);
+    fn run(&self, transport_name: &str, gib: u64) {
+        let (mut server, mut server_output) =
+            self.spawn(SERVER_NAMESPACE, "serve", transport_name, gib);
         assert_eq!(read_trimmed_line(&mut server_output), "ready");
-        let (mut client, mut client_output) = self.spawn(CLIENT_NAMESPACE, "get", way, gib);
+        let (mut client, mut client_output) =
+            self.spawn(CLIENT_NAMESPACE, "get", transport_name, gib);
         let client_report = read_trimmed_line(&mut client_output);
         client.wait().unwrap();
         // The server runs until its stdin closes.
@@ -192,7 +195,7 @@ impl BenchNetwork {
         let elapsed_seconds = seconds[1];
         let per_gib = |seconds: f64| seconds / gib as f64;
         println!(
-            "{way:<14} {:>8.2} {:>8.2} {:>8.2} {:>8.1}",
+            "{transport_name:<14} {:>8.2} {:>8.2} {:>8.2} {:>8.1}",
             per_gib(server_cpu_seconds),
             per_gib(client_cpu_seconds),
             per_gib(server_cpu_seconds + client_cpu_seconds),
@@ -239,11 +242,11 @@ fn cpu_seconds() -> f64 {
     (fields[11].parse::<f64>().unwrap() + fields[12].parse::<f64>().unwrap()) / TICKS_PER_SECOND
 }
 
-/// Runs one of the two processes.
-async fn run_role(role: &str, way: &str, dir: &Path, gib: u64) {
+/// Runs the server if `role` is "serve", and otherwise the client.
+async fn run_role(role: &str, transport_name: &str, dir: &Path, gib: u64) {
     let piece_count = (gib * GIB / u64::from(PIECE_BYTES)) as u32;
     if role == "serve" {
-        let server = BenchServer::set_up(way, dir, piece_count).await;
+        let server = BenchServer::set_up(transport_name, dir, piece_count).await;
         println!("ready");
         let cpu_seconds_before = cpu_seconds();
         let serving = tokio::spawn(server.run());
@@ -254,7 +257,7 @@ async fn run_role(role: &str, way: &str, dir: &Path, gib: u64) {
         serving.abort();
     } else {
         // The client's setup is not measured.
-        let destination = way.starts_with("file").then(|| {
+        let destination = transport_name.starts_with("file").then(|| {
             let store = open_store(dir, "get");
             let (task, geometry) = task_and_geometry(piece_count);
             let blob = store.create(&task, geometry).unwrap();
@@ -263,7 +266,7 @@ async fn run_role(role: &str, way: &str, dir: &Path, gib: u64) {
         let cpu_seconds_before = cpu_seconds();
         let started_at = Instant::now();
         fetch_all(
-            way,
+            transport_name,
             dir,
             piece_count,
             destination.as_ref().map(|(_, blob)| blob.clone()),
@@ -296,7 +299,8 @@ fn piece_bytes() -> Bytes {
 }
 
 fn cluster_and_node_keys(number: u8) -> (Arc<ClusterKeys>, NodeKey) {
-    let keys = Arc::new(ClusterKeys::new("bench", &[[1; 32]]).unwrap());
+    let cluster_secret = [1; 32];
+    let keys = Arc::new(ClusterKeys::new("bench", &[cluster_secret]).unwrap());
     let epoch = 1;
     let key = NodeKey::new(&keys, &[number; 32], epoch).unwrap();
     (keys, key)
@@ -307,20 +311,21 @@ fn node_key(number: u8) -> NodeKey {
     key
 }
 
-fn transport(number: u8, way: &str) -> Transport {
-    let mode = if way.ends_with("quic") {
+fn transport(number: u8, transport_name: &str) -> Transport {
+    let mode = if transport_name.ends_with("quic") {
         TransportMode::Quic
     } else {
         TransportMode::Tcp
     };
     let (keys, key) = cluster_and_node_keys(number);
-    Transport::bind(address(number), mode, keys, &key, Arc::default()).unwrap()
+    let metrics = Arc::default();
+    Transport::bind(address(number), mode, keys, &key, metrics).unwrap()
 }
 
-/// Opens an empty cache for one `end` of the transfer, which is named after its role.
-fn open_store(dir: &Path, end: &str) -> Arc<Store> {
+/// Opens an empty cache for the process with this `role`, which is "serve" or "get".
+fn open_store(dir: &Path, role: &str) -> Arc<Store> {
     let settings = StoreSettings {
-        dir: dir.join(format!("{end}-{}", std::process::id())),
+        dir: dir.join(format!("{role}-{}", std::process::id())),
         runtime_blob_dir: None,
         max_size: DiskSpace::Bytes(u64::MAX),
         min_free: DiskSpace::Bytes(0),
@@ -350,8 +355,8 @@ fn task_and_geometry(piece_count: u32) -> (TaskId, Geometry) {
     )
 }
 
-/// The sending end. The optional file or cached task has the pieces for a `file-` transport.
-/// Without it, they come from memory.
+/// The sending end. For a `file-` transport, the variant's `Option` has the file, or the cache and
+/// the task, from which the pieces are read. With `None`, the pieces come from memory.
 enum BenchServer {
     Plain(TcpListener),
     Rustls(
@@ -363,8 +368,8 @@ enum BenchServer {
 }
 
 impl BenchServer {
-    async fn set_up(way: &str, dir: &Path, piece_count: u32) -> Self {
-        match way {
+    async fn set_up(transport_name: &str, dir: &Path, piece_count: u32) -> Self {
+        match transport_name {
             "plain" => Self::Plain(TcpListener::bind(address(SERVER_NUMBER)).await.unwrap()),
             "rustls" | "file-rustls" => {
                 let certified =
@@ -377,10 +382,10 @@ impl BenchServer {
                     .with_no_client_auth()
                     .with_single_cert(vec![certified.cert.der().clone()], key)
                     .unwrap();
-                let file = (way == "file-rustls").then(|| {
+                let file = (transport_name == "file-rustls").then(|| {
                     let content = piece_bytes().repeat(piece_count as usize);
-                    std::fs::write(dir.join("held"), content).unwrap();
-                    Arc::new(std::fs::File::open(dir.join("held")).unwrap())
+                    std::fs::write(dir.join("source"), content).unwrap();
+                    Arc::new(std::fs::File::open(dir.join("source")).unwrap())
                 });
                 Self::Rustls(
                     TcpListener::bind(address(SERVER_NUMBER)).await.unwrap(),
@@ -389,12 +394,12 @@ impl BenchServer {
                 )
             }
             _ => {
-                let cached = if way.starts_with("file") {
+                let cached = if transport_name.starts_with("file") {
                     Some(create_filled_store(dir, piece_count).await)
                 } else {
                     None
                 };
-                Self::Darter(transport(SERVER_NUMBER, way), cached)
+                Self::Darter(transport(SERVER_NUMBER, transport_name), cached)
             }
         }
     }
@@ -403,7 +408,8 @@ impl BenchServer {
         let mut streams = JoinSet::new();
         match self {
             Self::Plain(listener) => loop {
-                streams.spawn(serve_pieces(listener.accept().await.unwrap().0, None));
+                let file = None;
+                streams.spawn(serve_pieces(listener.accept().await.unwrap().0, file));
             },
             Self::Rustls(listener, acceptor, file) => loop {
                 let stream = listener.accept().await.unwrap().0;
@@ -494,21 +500,27 @@ async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) 
 
 /// Fetches all pieces from the server. `destination` is the blob in which `file-tcp` and
 /// `file-quic` store them.
-async fn fetch_all(way: &str, dir: &Path, piece_count: u32, destination: Option<Arc<Blob>>) {
+async fn fetch_all(
+    transport_name: &str,
+    dir: &Path,
+    piece_count: u32,
+    destination: Option<Arc<Blob>>,
+) {
     let mut workers = JoinSet::new();
-    let file =
-        (way == "file-rustls").then(|| Arc::new(std::fs::File::create(dir.join("got")).unwrap()));
-    match way {
+    let file = (transport_name == "file-rustls")
+        .then(|| Arc::new(std::fs::File::create(dir.join("destination")).unwrap()));
+    match transport_name {
         "plain" | "rustls" | "file-rustls" => {
             for worker in 0..PARALLEL_REQUESTS {
                 let stream = TcpStream::connect(address(SERVER_NUMBER)).await.unwrap();
                 stream.set_nodelay(true).unwrap();
-                if way == "plain" {
+                if transport_name == "plain" {
+                    let no_file = None;
                     workers.spawn(fetch_pieces(
                         stream,
                         worker,
                         piece_count / PARALLEL_REQUESTS,
-                        None,
+                        no_file,
                     ));
                 } else {
                     let mut roots = rustls::RootCertStore::empty();
@@ -535,7 +547,7 @@ async fn fetch_all(way: &str, dir: &Path, piece_count: u32, destination: Option<
             }
         }
         _ => {
-            let transport = transport(CLIENT_NUMBER, way);
+            let transport = transport(CLIENT_NUMBER, transport_name);
             let peer = Peer {
                 id: node_key(SERVER_NUMBER).id(),
                 addr: address(SERVER_NUMBER),

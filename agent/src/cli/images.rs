@@ -31,7 +31,8 @@ const NEEDS_PULL_SECRET: &str = "a new node starts it only with a pull secret th
 const NEEDS_NODE_IDENTITY: &str = "a new node with credential_provider starts it, because the \
      nodes' role may read it";
 
-/// The legend for an image that some client would get in an outage, although no node has all of it.
+/// The legend for an image that is available offline to some client, although no single node has
+/// the whole image.
 const SPREAD_OVER_NODES: &str = "no single node has all of it, but nodes and seeds have its \
      layers between them";
 
@@ -64,7 +65,7 @@ pub async fn images(args: &ImagesArgs) -> anyhow::Result<ExitCode> {
             .iter()
             .any(|image| image.name == name && image.kept > 0);
         ensure!(
-            // A member that has not answered may be the one that keeps it.
+            // A member that has not answered may keep the image.
             is_kept || !unanswered_members.is_empty(),
             "no node keeps {name}; `darter images` lists the kept images"
         );
@@ -126,8 +127,8 @@ fn table_with_legend(images: &[ListedImage], agent_image: Option<&ImageName>) ->
 }
 
 /// Returns an image's cell in the column "IN AN OUTAGE". It names the *audience*: the clients that
-/// could start the image on a new node. The forecast's `gap` follows in brackets, and is the reason
-/// that the image is not available offline under its name.
+/// could start the image on a new node. If the image is not available offline under its name, the
+/// reason (the forecast's `gap`) follows in brackets.
 fn outage_cell(forecast: &OutageForecast) -> String {
     let mut text = json_name(forecast.by_digest);
     if forecast.by_name != forecast.by_digest {
@@ -182,20 +183,20 @@ pub(super) fn available_offline_summary(images: &[ListedImage]) -> Option<String
     };
     // A new node would start these images without a pull secret: their audience is `NodeIdentity`
     // or `Anybody`.
-    let starting = count(|outage| outage.by_name >= Audience::NodeIdentity);
-    // An image with the audience `KnownCredentials` has a `gap` if only a cloud's short-lived
-    // password has pulled it. A new node would not have that password.
+    let without_secret = count(|outage| outage.by_name >= Audience::NodeIdentity);
+    // An image with the audience `KnownCredentials` does not count if it has a `gap`. It has one if
+    // it was pulled only with a cloud's short-lived password, which a new node would not have.
     let with_secret =
         count(|outage| outage.by_name == Audience::KnownCredentials && outage.gap.is_none());
     let mut text = format!(
-        "In a registry outage, a new node would start {starting} of {} images",
+        "In a registry outage, a new node would start {without_secret} of {} images",
         images.len()
     );
     if with_secret > 0 {
         text +=
             &format!(". Pods with a pull secret that was used before would get {with_secret} more");
     }
-    if starting + with_secret < images.len() {
+    if without_secret + with_secret < images.len() {
         text += ". `darter images` says why the others would not start, and which setting helps";
     }
     Some(text + ".")
@@ -211,8 +212,8 @@ fn agent_image_warning(agent_image: &ImageName) -> String {
     )
 }
 
-/// Returns the platforms of a multi-platform image that the nodes have, or a dash for any other
-/// image.
+/// For a multi-platform image, returns those of its platforms that the nodes have. Returns a dash
+/// for any other image.
 fn platforms(image: &ListedImage) -> String {
     if image.platforms.is_empty() {
         "-".to_owned()
@@ -230,6 +231,7 @@ mod tests {
 
     #[test]
     fn the_legend_explains_who_could_start_an_image() {
+        // In JSON, the audience `KnownCredentials` is called "login".
         let image = |name: &str, digest: &str, mib: u64, audience: &str| {
             json!({
                 "name": name, "digest": digest, "bytes": mib << 20, "nodes": 3, "kept": 0,

@@ -14,9 +14,10 @@ use foca::Message;
 use super::limits::MEMBERS_MAX;
 use crate::lru::LruMap;
 
-/// How long a request waits for a response over UDP. The rest of SWIM's timeout for a probe is
-/// enough to open a TCP connection, and for each side to prove to the other that its datagrams are
-/// not replayed (see the module `seal`).
+/// How long a request waits for a response over UDP before it is repeated over TCP. The repetition
+/// must succeed within what remains of SWIM's timeout for a probe. That time is enough to open a
+/// TCP connection, and for each side to prove to the other that its datagrams are not replayed (see
+/// the module `seal`).
 pub(super) const UDP_WAIT: Duration = Duration::from_millis(200);
 /// Limit on the requests that wait for a response. Further ones are not repeated over TCP.
 const PENDING_REQUESTS_MAX: usize = 64;
@@ -25,7 +26,7 @@ const PENDING_REQUESTS_MAX: usize = 64;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Transport {
     Udp,
-    /// The TCP connection with this remote end, or a new one if that has closed.
+    /// The TCP connection that has this remote address. If there is none, a new one is opened.
     Tcp(SocketAddr),
 }
 
@@ -46,9 +47,10 @@ fn is_response<T>(message: &Message<T>) -> bool {
     )
 }
 
-/// A request that is repeated over TCP at `next_repeat_at`.
+/// A request that was sent over UDP and waits for its response.
 struct PendingRequest {
-    due: Instant,
+    /// When the request is repeated over TCP, unless a response has arrived over UDP by then.
+    repeat_at: Instant,
     to: SocketAddr,
     /// The request's datagram, before its encryption.
     plaintext: Vec<u8>,
@@ -56,7 +58,7 @@ struct PendingRequest {
 
 /// The transport for each member, and the requests that may have to be repeated.
 pub(super) struct GossipTcpFallback {
-    /// The transport of each member's last message, by its advertised address.
+    /// The transport of each member's last message, by the address that the member advertises.
     transports: LruMap<SocketAddr, Transport>,
     /// The source address and transport of the last *authentic* datagram: one that has passed the
     /// checks of the module `seal`.
@@ -117,18 +119,24 @@ impl GossipTcpFallback {
     /// Records a request that was sent over UDP.
     pub(super) fn record_request(&mut self, to: SocketAddr, plaintext: Vec<u8>, now: Instant) {
         if self.pending_requests.len() < PENDING_REQUESTS_MAX {
-            let due = now + UDP_WAIT;
-            self.pending_requests
-                .push_back(PendingRequest { due, to, plaintext });
+            let repeat_at = now + UDP_WAIT;
+            self.pending_requests.push_back(PendingRequest {
+                repeat_at,
+                to,
+                plaintext,
+            });
         }
     }
 
     /// When the next unanswered request is to be repeated over TCP.
     pub(super) fn next_repeat_at(&self) -> Option<Instant> {
-        self.pending_requests.front().map(|request| request.due)
+        self.pending_requests
+            .front()
+            .map(|request| request.repeat_at)
     }
 
-    /// Returns a request to repeat now, with its destination and the TCP connection to use.
+    /// Returns a request to repeat now: its destination, the TCP connection to use, and its
+    /// plaintext.
     pub(super) fn pop_unanswered(
         &mut self,
         now: Instant,

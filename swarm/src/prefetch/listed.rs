@@ -2,8 +2,8 @@
 //! stop. A *prefetch* is the pull of a layer that the client has not requested yet.
 //!
 //! A client with `RequestOrder::Manifest` requests layers in the manifest's order, and already has
-//! those that it skips. A client with `RequestOrder::Any` requests them in any order, and needs
-//! every layer after the earliest one in the manifest that it requests.
+//! those that it skips. A client with `RequestOrder::Any` requests them in any order. If it
+//! requests a layer, it also needs all layers that the manifest lists after that one.
 
 use std::ops::Range;
 use std::time::Instant;
@@ -17,8 +17,8 @@ use super::{
 use crate::times;
 
 /// Limit on *guesses*: prefetched layers that come earlier in the manifest than any layer that the
-/// client has requested. The client may already have them. Together they stay within
-/// [`AHEAD_BYTES_MAX`].
+/// client has requested. The client may already have them. The total size of the guesses stays
+/// within [`AHEAD_BYTES_MAX`].
 const GUESSES_MAX: usize = 2;
 
 /// Limit on the layers of a manifest for which one call of `next_to_start` checks whether other
@@ -26,7 +26,7 @@ const GUESSES_MAX: usize = 2;
 const LOOKUPS_MAX: usize = 128;
 
 /// A manifest that has been served to one client, with the layers that it lists. `C` identifies the
-/// client, and `T` has the parameters of a request.
+/// client, and `T` is the type of `request_template`.
 #[derive(Debug)]
 pub(super) struct ListedManifest<C, T> {
     pub(super) id: u64,
@@ -58,8 +58,9 @@ pub(super) struct ListedLayer {
     pub(super) prefetch: Option<StartedPrefetch>,
     /// Whether the prefetch is still running although `next_to_stop` has returned it.
     pub(super) is_prefetch_stopping: bool,
-    /// Whether a prefetch has been started. This prevents a restart until the client requests a new
-    /// layer.
+    /// Whether a prefetch of the layer has been started. This prevents a second attempt after a
+    /// failure or a cancellation. It is reset when the client requests some layer for the first
+    /// time, unless that request skips this layer.
     pub(super) has_tried_prefetch: bool,
     /// The bytes that cancelled prefetches of the layer have fetched, and the time of the last
     /// cancellation.
@@ -99,13 +100,13 @@ impl<C, T> ListedManifest<C, T> {
         self.layers.iter().map(|layer| layer.open_requests).sum()
     }
 
-    /// Whether the client has a free *slot*: it has fewer requests open than it is able to. A
+    /// Whether the client has a free *slot*: it could have one more request open than it has now. A
     /// client that leaves a slot free probably has no more layers to request.
     pub(super) fn has_free_slot(&self) -> bool {
         match self.order {
             RequestOrder::Manifest => self.open_requests() < self.peak_open_requests,
-            // Such a client counts as having one slot. containerd 2 may read a layer in ranges,
-            // whose requests overlap in time and inflate the peak:
+            // Such a client, like containerd 2, counts as having one slot. Its `peak_open_requests`
+            // may be too high, because it may read one layer with several concurrent requests:
             // <https://github.com/containerd/containerd/blob/024775dab150/core/remotes/docker/fetcher.go>
             RequestOrder::Any => self.open_requests() == 0,
         }
@@ -121,8 +122,9 @@ impl<C, T> ListedManifest<C, T> {
         now: Instant,
     ) -> Option<LayerRequest> {
         let index = self.layers.iter().position(|layer| layer.task == task)?;
-        // A partial request counts only if it resumes a download. Lazy snapshotters read ranges of
-        // layers that they never download whole.
+        // A request for a range counts only if the client has requested the whole layer before,
+        // and so resumes a download. Lazy snapshotters read ranges of layers that they never
+        // download whole.
         if !is_whole_layer && !self.layers[index].requested {
             return None;
         }
@@ -240,8 +242,9 @@ impl<C, T> ListedManifest<C, T> {
         let expected_from = self.expected_from_if_may_prefetch();
         expected_from.is_some_and(|from| match self.order {
             RequestOrder::Manifest => totals.within_limits() && has_unstarted(from),
-            // Other members may begin to pull any layer, including one before `from`. The search
-            // from 0 alone could end before `from`, at a failed or cancelled prefetch.
+            // Any layer may become due when other members begin to pull it, including a layer
+            // before `from`. `has_unstarted(0)` alone is not enough, because it stops at the first
+            // failed or cancelled prefetch, which may be before `from`.
             RequestOrder::Any => has_unstarted(0) || has_unstarted(from),
         })
     }
@@ -285,8 +288,8 @@ impl<C, T> ListedManifest<C, T> {
             self.unstarted(range)
                 .filter(move |index| self.layers[*index].length <= length_max)
         };
-        // Only for a client that requests layers in any order does this node follow the pulls of
-        // other members.
+        // The pulls of other members start a prefetch only if the client requests layers in any
+        // order.
         let follows_peers = self.order == RequestOrder::Any;
         let may_start_expected = follows_peers && totals.prefetched_layer_count < LAYERS_MAX;
         let may_guess = follows_peers && guesses().count() < GUESSES_MAX;
@@ -310,6 +313,7 @@ impl<C, T> ListedManifest<C, T> {
             .layers
             .iter()
             .filter(|layer| layer.open_requests > 0 || layer.is_prefetched());
+        // The prefetched layers before this index are guesses.
         let guesses_end = match self.order {
             RequestOrder::Any => self.expected_from(),
             RequestOrder::Manifest => None,

@@ -5,8 +5,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::fact::{Grantee, MANIFEST_GET_PREFIX, Subject};
 
-/// The filter's size for each *word*, which is a string that is put into it. With this size, the
-/// rate of false positives is 1 in 32.
+/// The filter's size for each *word*, which is a string that the filter contains. With one bit set
+/// in every 32, the rate of false positives is about 1 in 32.
 const BYTES_PER_WORD: usize = 4;
 
 /// The largest filter, which fits into a frame. Beyond 25,000 words, false positives become more
@@ -54,12 +54,12 @@ impl FactFilter {
     }
 
     /// Returns whether a fact about this subject may matter when `darter images` predicts what an
-    /// outage would do to the filter's images. The caller checks separately that the name of the
-    /// fact's repository is in the filter.
+    /// outage would do to the images whose words are in the filter. The caller checks separately
+    /// that the name of the fact's repository is in the filter.
     pub(crate) fn passes(&self, subject: &Subject) -> bool {
         match subject {
-            // `Access` is a grant for the repository. The prediction is for a new node, which would
-            // not have another node's token.
+            // `Access` is a grant for the repository. A grant to one short-lived token does not
+            // matter, because the prediction is for a new node, which would not have that token.
             Subject::Access(grantee) => !matches!(grantee, Grantee::Token(_)),
             // A `NarrowAccess` is a grant for less than the repository. If it is for one image, its
             // text is the digest of that image's manifest.
@@ -68,12 +68,14 @@ impl FactFilter {
             | Subject::NarrowAccess(_, word) => self.may_contain(word),
             Subject::Manifest(digest) => self.may_contain(&digest.to_string()),
             Subject::TrustedRepositoryName => true,
-            // With the prefix, the fact is about a GET of one manifest, and says whether the
-            // registry has blocked that manifest.
+            // Of these three kinds, only the fact about a GET of a manifest matters. It says
+            // whether the registry has blocked that manifest. Its text is `MANIFEST_GET_PREFIX`
+            // followed by the manifest's digest.
             Subject::RealmOrBaselineOrManifestGet(text) => text
                 .strip_prefix(MANIFEST_GET_PREFIX)
                 .is_some_and(|digest| self.may_contain(digest)),
-            // The words include no digests of layers, so every proof of possession passes.
+            // Of all other facts, only proofs of possession matter. The filter has no digests of
+            // layers to select them by, so they all pass.
             _ => subject.possessed_blob().is_some(),
         }
     }

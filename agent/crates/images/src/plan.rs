@@ -21,7 +21,7 @@ const LAYERS_MAX: usize = 256;
 /// The longest reason in an [`UnpackState`]. A longer one is cut off.
 const REASON_CHARS_MAX: usize = 400;
 
-/// The size of a tar header. A shorter archive is empty or no archive.
+/// The size of a tar header. Fewer bytes cannot be a tar archive that contains anything.
 const TAR_BLOCK_BYTES: u64 = 512;
 
 /// The media types of a container image's configuration: OCI's and Docker's.
@@ -71,16 +71,17 @@ pub(crate) struct UnpackStep<'a> {
     pub(crate) chain_id: Digest,
 }
 
-/// The reason that an image cannot be unpacked ahead of its pull.
+/// The reason that the agent cannot unpack an image before containerd pulls it.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PlanError {
-    /// It is another kind of OCI artifact, such as a Helm chart, or has Docker's schema 1.
+    /// The manifest describes another kind of OCI artifact, such as a Helm chart, or has Docker's
+    /// schema 1.
     #[error("it is not a container image")]
     NotAnImage,
-    /// Its configuration is malformed, or does not match its manifest.
+    /// The image's configuration is malformed, or does not match its manifest.
     #[error("its configuration does not list a SHA-256 diff ID for each layer")]
     DiffIds,
-    /// It has no layer, or too many.
+    /// The image has no layer, or too many.
     #[error("it does not have 1 to {LAYERS_MAX} layers")]
     LayerCount,
     /// A layer is empty, has an unusable digest, or is not a plain, gzip or zstd archive in the
@@ -95,7 +96,7 @@ pub enum PlanError {
 pub enum UnpackState {
     /// The node waits for containerd to finish a pull, or for the unpacking of another image.
     Waiting,
-    /// It is fetching and unpacking.
+    /// The node is fetching and unpacking the layers.
     Working {
         /// The number of layers that are ready.
         done: usize,
@@ -175,8 +176,9 @@ impl UnpackPlan {
             return Err(PlanError::DiffIds);
         }
         let plan_layer = |(entry, diff_id): (&ManifestEntry, &String)| {
-            // A pusher could name another repository's private blob as a *foreign* layer, which the
-            // manifest says is stored elsewhere, and which the registry therefore does not check.
+            // A *foreign* layer is one that the manifest says is stored elsewhere, so the registry
+            // does not check it during a push. A pusher could name another repository's private
+            // blob as such a layer, and so read that blob from the cache.
             if !is_in_repository(entry) {
                 return Err(PlanError::UnusableLayer);
             }
@@ -214,7 +216,7 @@ impl UnpackPlan {
         let mut parent = None;
         for layer in &self.layers {
             let is_archive = layer.length > 0 && LAYER_TYPES.contains(&layer.media_type.as_str());
-            let blob = if is_archive {
+            let blob_digest = if is_archive {
                 // `content()` is the digest of the task's bytes. A task without one cannot be a
                 // layer.
                 layer.task.content()
@@ -228,7 +230,7 @@ impl UnpackPlan {
             };
             steps.push(UnpackStep {
                 layer,
-                blob_digest: blob.ok_or(PlanError::UnusableLayer)?,
+                blob_digest: blob_digest.ok_or(PlanError::UnusableLayer)?,
                 parent: parent.replace(chain_id),
                 chain_id,
             });
@@ -236,7 +238,8 @@ impl UnpackPlan {
         Ok(steps)
     }
 
-    /// Returns the name of the top snapshot, which stands for all layers.
+    /// Returns the name of the top snapshot, which identifies the whole stack of layers. Returns
+    /// `None` if the plan is invalid.
     pub(crate) fn chain_id(&self) -> Option<Digest> {
         Some(self.steps().ok()?.last()?.chain_id)
     }
@@ -256,9 +259,10 @@ impl UnpackStep<'_> {
     /// Returns whether an extracted archive is the one that the chain ID stands for.
     ///
     /// The chain ID of a lowest layer is its diff ID, and that of any other layer is the hash of
-    /// the text `PARENT DIFF_ID`. A forged lowest layer could consist of such a text, and so take
-    /// the place of another image's snapshot. The text is shorter than a tar header, so an archive
-    /// that is so short is refused, unless it is empty.
+    /// the text `PARENT DIFF_ID`. A forged lowest layer could consist of just such a text. Its
+    /// chain ID would then equal that of a higher layer of another image, and its snapshot would
+    /// take that layer's place. Such a text is shorter than a tar header, so an archive that is
+    /// shorter than a tar header is refused, unless it is empty.
     pub(crate) fn matches_extracted_archive(&self, digest: &str, length: u64) -> bool {
         digest == self.layer.diff_id.to_string() && !(1..TAR_BLOCK_BYTES).contains(&length)
     }
@@ -363,7 +367,7 @@ mod tests {
     }
 
     #[test]
-    fn layers_are_limited_so_that_a_plan_fits_into_a_frame() {
+    fn layers_are_limited_so_that_a_plan_fits_into_one_message_between_members() {
         for (count, fits) in [(0, false), (LAYERS_MAX, true), (LAYERS_MAX + 1, false)] {
             let planned = plan(|manifest, config| {
                 manifest["layers"] = vec![manifest["layers"][1].clone(); count].into();

@@ -17,7 +17,7 @@ use super::setup::{RuntimePlan, RuntimeSetup};
 use super::unit::{EnvironmentValue, SystemdUnit, drop_in_path};
 use super::upstream::redacted_host_url;
 
-/// Requests to the local host bypass the agent.
+/// The runtime sends its requests for the local host directly, and not through the agent.
 const DEFAULT_NO_PROXY: &str = "localhost,127.0.0.0/8,::1";
 
 const HTTPS_PORT: u16 = 443;
@@ -46,10 +46,10 @@ pub(super) fn intercepted_hosts(config: &Config) -> Vec<HostPort> {
 
 /// Returns the names of the directories in `certs.d` that need the agent's CA.
 ///
-/// `selected` are the registries that the command configures. The proxy applies to all pulls, so
-/// the names are those of each intercepted host in `selected` or in [`intercepted_hosts`]. The
-/// runtime looks for the registry as an image's name spells it, which may be with or without
-/// `:443`.
+/// `selected` are the registries that `darter node configure` is configuring. Each of them needs
+/// the CA if the agent intercepts its TLS. So do all [`intercepted_hosts`], selected or not,
+/// because the runtime sends all its pulls through its proxy. The runtime looks for a directory
+/// that spells the registry as the image's name does, which may be with or without `:443`.
 pub(super) fn folder_names_needing_ca(config: &Config, selected: &[HostPort]) -> Vec<String> {
     let mut hosts = [selected, &intercepted_hosts(config)].concat();
     hosts.retain(|host| is_intercepted(config, host));
@@ -106,13 +106,13 @@ pub(super) fn refuse_other_proxy(
     )
 }
 
-/// Adds the drop-in for the unit of `service` to `plan`. `more` has any further lines for the
+/// Adds the drop-in for the unit of `service` to `plan`. `extra_service_lines` go into the
 /// drop-in's section `[Service]`.
 pub(super) fn add_drop_in(
     setup: &RuntimeSetup<'_>,
     service: &str,
     unit: &SystemdUnit,
-    more: &str,
+    extra_service_lines: &str,
     plan: &mut RuntimePlan,
 ) -> anyhow::Result<()> {
     refuse_other_proxy(setup, unit.proxy_variable("HTTPS_PROXY"))?;
@@ -138,7 +138,7 @@ pub(super) fn add_drop_in(
         "# Written by darter node configure; --undo takes it back.\n[Unit]\n# The socket and not \
          the service: connections wait in it until the agent is there.\nWants=darter-proxy.socket\n\
          After=darter-proxy.socket\n\n[Service]\nEnvironment=\"HTTPS_PROXY={agent_url}\"\n\
-         {more}{no_proxy}"
+         {extra_service_lines}{no_proxy}"
     );
     plan.files
         .push(DesiredFile::wholly_owned(drop_in_path(service), text));
@@ -154,7 +154,7 @@ pub(super) fn add_drop_in(
 }
 
 /// Returns the drop-in's lines for `NO_PROXY`. They also list the hosts that an earlier invocation
-/// of this command has put there.
+/// of `darter node configure` has put there.
 fn no_proxy_lines(setup: &RuntimeSetup<'_>, service: &str) -> anyhow::Result<String> {
     let earlier_text = setup.root.read(&drop_in_path(service))?.unwrap_or_default();
     let earlier_list = earlier_text.lines().find_map(|line| {
@@ -175,19 +175,20 @@ fn no_proxy_lines(setup: &RuntimeSetup<'_>, service: &str) -> anyhow::Result<Str
         }
     }
     let hosts = hosts.join(",");
-    let what = if hosts == DEFAULT_NO_PROXY {
+    let hosts_in_words = if hosts == DEFAULT_NO_PROXY {
         "this host"
     } else {
         "this host, and what --no-proxy named"
     };
     Ok(format!(
-        "# Asked without the agent: {what}.\nEnvironment=\"NO_PROXY={hosts}\"\n"
+        "# Asked without the agent: {hosts_in_words}.\nEnvironment=\"NO_PROXY={hosts}\"\n"
     ))
 }
 
-/// Returns the explanation to show if a registry that this `NO_PROXY` list covers fails the test of
-/// whether the runtime pulls through the agent (`crate::connection`). `place` says where the list
-/// is set.
+/// `crate::connection` tests whether the runtime pulls through the agent, which it does not for a
+/// registry that `NO_PROXY` covers. This function returns the explanation for such a failure, or
+/// `None` if `list` covers none of `setup.registries`. `place` says where the list is set, such as
+/// a file's path.
 pub(super) fn cause_from_no_proxy_list(
     setup: &RuntimeSetup<'_>,
     place: &str,
@@ -268,6 +269,7 @@ mod tests {
             ("*.a.example", "r.a.example", true),
             ("a.example:443", "a.example", true),
             ("a.example:5000", "a.example", false),
+            // The host that the runtime contacts for Docker Hub is `registry-1.docker.io`.
             (".docker.io", "docker.io", true),
             ("10.0.0.1", "10.0.0.1:5000", true),
             ("10.0.0.0/8", "10.77.0.1:5000", true),

@@ -10,13 +10,16 @@
 //! ```
 //!
 //! A *held file* is a file in a held folder. A blob outside the cache is in such a file, or in the
-//! container runtime's store. File names are derived only from digests (rule S11 in
-//! docs/dev/requirements.md). In this module, `digest` is a task's ID, `TaskId::digest`, which is
-//! not always the digest of the task's bytes. Each directory is opened one component at a time
-//! without following links. The top directory, `partial/`, `blobs/` and the subdirectories of those
-//! two must belong to the agent's user and must not be writable by others (S5). One process at a
-//! time holds the lock on the top directory. Only the top directory stays open, so subdirectories
-//! can be recreated if the cache is emptied.
+//! container runtime's store.
+//!
+//! File names are derived only from digests (rule S11 in docs/dev/requirements.md). In this module,
+//! `digest` is a task's ID, `TaskId::digest`, which is not always the digest of the task's bytes.
+//!
+//! Each directory is opened one component at a time without following links. The top directory,
+//! `partial/`, `blobs/` and the subdirectories of those two must belong to the agent's user and
+//! must not be writable by others (S5). One process at a time holds the lock on the top directory.
+//! Only the top directory stays open. Subdirectories are opened for each use, so they can be
+//! recreated if someone empties the cache while the agent runs.
 //!
 //! [`super::listing`] lists the files. [`super::journal`] and [`super::partial`] handle their
 //! contents.
@@ -44,7 +47,8 @@ const DIRECTORY_MODE: Mode = Mode::RWXU;
 /// Files are private too.
 pub(super) const FILE_MODE: Mode = Mode::RUSR.union(Mode::WUSR);
 
-/// `NONBLOCK` keeps a FIFO at one of these paths from blocking the open forever.
+/// The flags with which every file is opened. Without `NONBLOCK`, a FIFO in a file's place would
+/// block the open forever.
 const FILE_FLAGS: OFlags = OFlags::NOFOLLOW
     .union(OFlags::CLOEXEC)
     .union(OFlags::NONBLOCK);
@@ -158,7 +162,7 @@ impl CacheDirectory {
                     io::ErrorKind::AlreadyExists => {
                         unusable_directory(path, NOT_A_DIRECTORY_MESSAGE)
                     }
-                    _ => StoreError::from_write(path, "making the directory", 0, error),
+                    _ => mkdir_error(path, error),
                 }
             })?;
         let root =
@@ -193,7 +197,9 @@ impl CacheDirectory {
 
     /// Recreates missing subdirectories and checks that a non-empty file can be written.
     pub(super) fn ensure_writable(&self) -> Result<(), StoreError> {
-        let failed = |error| StoreError::from_write(&self.path, "trying to write", 1, error);
+        let bytes_to_write = 1;
+        let failed =
+            |error| StoreError::from_write(&self.path, "trying to write", bytes_to_write, error);
         let root = self.root().map_err(failed)?;
         self.create_subdirs(root.as_fd())?;
         let flags = OFlags::RDWR | OFlags::CREATE | FILE_FLAGS;
@@ -226,7 +232,8 @@ impl CacheDirectory {
 
     /// Opens the directory of a blob's files, and fails if it is missing.
     fn existing_blob_dir(&self, area: CacheArea, digest: &Digest) -> io::Result<OwnedFd> {
-        self.open_blob_dir(area, digest, None)
+        let changed_parents = None;
+        self.open_blob_dir(area, digest, changed_parents)
     }
 
     /// Opens the directory of a blob's files. If `changed_parents` is given, this creates missing
@@ -263,8 +270,8 @@ impl CacheDirectory {
         open_external_file(&self.runtime_blob_path(digest)?)
     }
 
-    /// Returns whether the runtime has a whole file for a blob. A file that is shorter than
-    /// `length` may still grow.
+    /// Returns whether the runtime's file of a blob has the blob's full `length`. A shorter file
+    /// may still be growing.
     pub(super) fn runtime_has_whole_blob(&self, digest: &Digest, length: u64) -> bool {
         let path = self.runtime_blob_path(digest);
         path.is_ok_and(|path| {
@@ -274,7 +281,8 @@ impl CacheDirectory {
     }
 
     /// Returns the path of a task's blob in the runtime's store. The runtime names a file by the
-    /// digest of its content, while a task's ID may also identify an upstream (`TaskId::claimed`).
+    /// digest of its content. A task's ID may differ from that digest, because it may also contain
+    /// a hash of the upstream (see `TaskId::claimed`).
     fn runtime_blob_path(&self, task_id: &Digest) -> io::Result<PathBuf> {
         let no_runtime = || io::Error::new(io::ErrorKind::NotFound, "no runtime has this blob");
         let digest = TaskId::blob(*task_id).content().ok_or_else(no_runtime)?;
@@ -402,7 +410,8 @@ impl CacheDirectory {
     /// Removes a blob's files and returns their directory, which is created if it is missing.
     fn clear_files(&self, area: CacheArea, digest: &Digest) -> io::Result<OwnedFd> {
         self.remove(area, digest)?;
-        self.open_blob_dir(area, digest, Some(&mut Vec::new()))
+        let mut changed_parents = Vec::new();
+        self.open_blob_dir(area, digest, Some(&mut changed_parents))
     }
 
     /// Removes a blob's files. Missing files are not an error.
@@ -502,14 +511,7 @@ fn open_or_create_dir(parent: BorrowedFd<'_>, path: &Path) -> Result<OwnedFd, St
     let name = path.file_name().unwrap_or_default();
     match rustix::fs::mkdirat(parent, name, DIRECTORY_MODE) {
         Ok(()) | Err(Errno::EXIST) => {}
-        Err(errno) => {
-            return Err(StoreError::from_write(
-                path,
-                "making the directory",
-                0,
-                errno.into(),
-            ));
-        }
+        Err(errno) => return Err(mkdir_error(path, errno.into())),
     }
     require_private_dir(
         rustix::fs::openat(parent, name, DIRECTORY_FLAGS, Mode::empty()),
@@ -565,6 +567,11 @@ fn remove_access_for_others(dir: &OwnedFd, path: &Path) {
     }
 }
 
+fn mkdir_error(path: &Path, error: io::Error) -> StoreError {
+    let bytes_to_write = 0;
+    StoreError::from_write(path, "making the directory", bytes_to_write, error)
+}
+
 fn unusable_directory(path: &Path, reason: impl Into<String>) -> StoreError {
     StoreError::UnusableDirectory {
         path: path.into(),
@@ -572,8 +579,8 @@ fn unusable_directory(path: &Path, reason: impl Into<String>) -> StoreError {
     }
 }
 
-/// If other users can write to a directory, returns the problem and its remedy, as the end of a
-/// sentence.
+/// If other users can write to a directory, returns the problem and its remedy. The text continues
+/// a sentence that begins with the directory's path.
 fn writable_by_others(stat: &Stat) -> Option<String> {
     let mode = Mode::from_raw_mode(stat.st_mode);
     if !mode.intersects(Mode::WGRP | Mode::WOTH) {
@@ -585,8 +592,9 @@ fn writable_by_others(stat: &Stat) -> Option<String> {
     ))
 }
 
-/// Returns why an agent would reject the directory, regardless of the agent's user. The text is the
-/// end of a sentence. Returns `None` if there is no such reason, or if the directory is missing.
+/// Returns why an agent would reject the directory, whichever user the agent runs as. The text
+/// continues a sentence that begins with the directory's path. Returns `None` if there is no such
+/// reason, or if the directory is missing.
 pub fn directory_problem(path: &Path) -> Option<String> {
     let path: PathBuf = path.components().collect();
     let stat = rustix::fs::lstat(&path).ok()?;

@@ -5,8 +5,9 @@
 //! then frees each piece once it is read and hashed. A *truncated* blob ends its readers early, and
 //! they read the rest elsewhere.
 //!
-//! A piece is *forged* if it matches the midstates that a member has vouched for, but not the
-//! digest in its proof (see `publish`).
+//! A stored piece is *forged* if it does not match the digest in its proof, but still matches the
+//! midstates that a member has vouched for. The midstates show that the disk has not damaged the
+//! piece, so it was already wrong when it arrived (see `publish`).
 //!
 //! ```text
 //! Incomplete --whole digest matches--> Complete --a piece is corrupt--> Incomplete
@@ -101,9 +102,9 @@ pub(super) struct BlobState {
     /// The offset of the blob in its *held file*, if it has one. That is a file outside the cache,
     /// such as one in a model's folder, from which the blob is served (see `held_files`).
     pub(super) held_file_offset: Option<u64>,
-    /// When the blob was created, as long as it is *provisional*: no upstream or member has
-    /// confirmed its length, so no disk space is reserved for it (see `space`). `None` once space
-    /// is reserved.
+    /// The creation time of a *provisional* blob, and `None` for any other. A blob is provisional
+    /// while no disk space is reserved for it, because no upstream or member has confirmed its
+    /// length (see `space`).
     pub(super) provisional_since: Option<Instant>,
     pub(super) reservation: Reservation,
     /// The time at which a piece was last stored. Before the first one, it is the time at which
@@ -118,34 +119,36 @@ pub(super) struct BlobState {
     /// The piece that a reader of the whole blob has last asked for, while that reader exists.
     pub(super) whole_blob_reader_piece: Option<PieceIndex>,
     /// The missing piece that a reader last waited for. Only readers whose range reaches the end of
-    /// the blob count.
+    /// the blob set it.
     pub(super) last_awaited_piece: Option<PieceIndex>,
-    /// How long those readers have waited for pieces that went to the disk because the write buffer
-    /// was full. That buffer is the memory in which new pieces wait to be written.
+    /// How long the readers that set `last_awaited_piece` have waited for the disk. New pieces
+    /// normally wait in memory, in the *write buffer*. Only the writes that went straight to the
+    /// disk because that buffer was full count here.
     pub(super) reader_waits: ReaderWaits,
     /// Whether the blob frees its pieces after they are read. See `stream_only`.
     pub(super) is_transient: bool,
     /// Whether the blob ends its readers early, so that they read the rest elsewhere. See
     /// `stream_only`.
     pub(super) is_truncated: bool,
-    /// Whether the blob is about to be truncated. Pieces from the upstream wait meanwhile, so that
-    /// peers can fill the gaps between the stored pieces.
+    /// Whether pieces from the upstream must wait, because the blob is about to be truncated. This
+    /// gives peers time to fill the gaps between the stored pieces. Readers leave a truncated blob
+    /// at its first gap, and all pieces beyond that gap have to be fetched again.
     pub(super) delays_upstream_writes: bool,
     /// In a transient blob, the pieces before this one may have been freed, although they are still
     /// in `stored_pieces`.
     pub(super) freed_before: PieceIndex,
     /// Whether syncing the blob's files to disk has failed. Pieces are then verified on every read.
     pub(super) always_verify: bool,
-    /// The time at which `scrub` last began to reread the blob in search of damage. Before the
-    /// first scrub, it is the time at which this state was created.
+    /// The time at which the module `scrub` last began to reread the blob to find damage. Before
+    /// the first scrub, it is the time at which this state was created.
     pub(super) scrubbed_at: Instant,
     /// Whether pieces were lost, and `Store::take_damaged` has not yet returned the blob for a
     /// repair.
     needs_repair: bool,
     /// Which member has vouched for which piece.
     pub(super) guarantees: Guarantees,
-    /// What members have signed about the pieces of a poisoned blob, saved before its files were
-    /// removed.
+    /// What members have signed about the pieces of a poisoned blob, which shows who is to blame.
+    /// It is saved here because the blob's files are removed.
     pub(super) poisoned_statements: Vec<SignedPieceStatement>,
 }
 
@@ -304,8 +307,8 @@ impl BlobState {
         }
     }
 
-    /// Marks the pieces of a transient blob that are read and hashed as freed, and returns the
-    /// first piece after them. Returns `None` for other blobs, and without a reader.
+    /// Moves `freed_before` past the pieces that have been both read and hashed, and returns its
+    /// new value. Returns `None` unless the blob is transient and has a reader of the whole blob.
     pub(super) fn advance_freed_before(&mut self) -> Option<PieceIndex> {
         let reader_piece = self.whole_blob_reader_piece.filter(|_| self.is_transient)?;
         self.freed_before = self
@@ -350,7 +353,8 @@ impl BlobState {
             && (next_piece.0 == self.piece_count || self.stored_pieces.contains(next_piece))
     }
 
-    /// Returns the next piece to hash, and the hasher unless a thread has it.
+    /// Returns the next piece to hash, and a copy of the hasher. There is no hasher while a thread
+    /// has taken it out, or once the blob is complete.
     pub(super) fn hash_position(&self) -> (PieceIndex, Option<BlobHasher>) {
         (
             self.hashing.next_piece,
@@ -402,6 +406,7 @@ impl BlobState {
             || generation != self.hashing.generation
             || !self.stored_pieces.is_full()
         {
+            // The thread that made the check does not return its hasher, so a new one replaces it.
             let has_hashed_piece = false;
             let hasher = BlobHasher::new(&self.task_digest);
             self.end_hash_step(generation, hasher, has_hashed_piece);

@@ -10,16 +10,17 @@ use prometheus_client::metrics::counter::Counter;
 
 use crate::lock::lock;
 
-/// The number of digests to remember. The runtime's blobs are scanned every few seconds, so a
-/// digest is not needed for long. Beyond this number, the least recently seen digest is evicted.
+/// The number of digests to remember. The digest of a served blob is needed until the agent finds
+/// that blob in the runtime's store, which it scans every few seconds. Beyond this number, the
+/// least recently seen digest is evicted.
 const DIGESTS_MAX: usize = 8192;
 
 /// Smaller blobs never count as a bypass, because they may be manifests or other records that the
 /// runtime has written itself.
 const BLOB_BYTES_MIN: u64 = 1 << 20;
 
-/// Two bypasses within this time point to a lasting cause, rather than to one image that was loaded
-/// from an archive.
+/// If two image pulls bypass the agent within this time, the cause is probably a lasting one. A
+/// single bypass may only be an image that was loaded from an archive.
 const RECURRENCE_WINDOW: Duration = Duration::from_secs(3600);
 
 /// Blobs that the runtime stores within this time of each other count as one image pull.
@@ -87,8 +88,8 @@ impl RuntimeBypassLog {
         self.bypassed_bytes.get()
     }
 
-    /// Returns the time of the latest bypass. If only one pull has bypassed the agent, this returns
-    /// `None` once the agent has served another blob, because the runtime evidently uses the agent.
+    /// Returns the time of the latest bypass. If the agent has served a blob since then, the
+    /// runtime evidently uses the agent, so this returns `None` unless bypasses are recurring.
     #[must_use]
     pub fn latest_bypass(&self) -> Option<SystemTime> {
         let seen = lock(&self.seen);
@@ -144,7 +145,9 @@ mod tests {
     fn recurring_bypasses_are_reported_although_blobs_are_served() {
         let log = RuntimeBypassLog::new(Counter::default());
         let start = SystemTime::now() - 3 * RECURRENCE_WINDOW;
-        // The seconds from the start to each bypass, and whether a bypass is reported afterwards.
+        // The seconds from the start to each bypass, and whether a bypass is reported after the
+        // agent has then served a blob. The steps are three image pulls, and the third comes more
+        // than `RECURRENCE_WINDOW` after the second.
         let steps = [
             (0, false),
             (5, false),

@@ -70,7 +70,9 @@ impl Importer<'_> {
         }
     }
 
-    /// Imports one flag. Its name and its value may be separate items of the list.
+    /// Imports one flag into darter's configuration, which is the *result* of the import.
+    /// `flag_node` and `value_node` are the list's items with the flag's name and with its value.
+    /// For `--port=1`, they are the same item.
     fn import_dfget_flag(
         &mut self,
         flag_node: &YamlNode,

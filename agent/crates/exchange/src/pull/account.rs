@@ -1,6 +1,6 @@
 //! Counts the bytes that a pull receives from peers and from the upstream, and the time that the
-//! pull waits. The counts become the record of the ended pull, and its final log line. `Download`
-//! has these counts, with the other state that all pulls of one file share.
+//! pull waits. When the pull ends, the counts become its record (`EndedPull`) and its final log
+//! line. The counts are stored in a `Download`, which all pulls of one file share.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -31,13 +31,13 @@ pub(crate) struct Download {
     /// The number of runs (range requests) that this node may have open at the upstream for parts
     /// that the client has not reached yet.
     pub(super) runs_ahead_max: AtomicUsize,
-    /// Whether the pulls of a file's parts compute the SHA-256 of pieces from peers on arrival, so
-    /// that the check of the file's digest can skip those pieces. It is `false` if the file has no
-    /// digest to check. It is also `false` for a client that has sent `no-cache`, because the check
-    /// then hashes all bytes itself.
+    /// Whether the pulls of a file's parts hash each piece from a peer with SHA-256 as it arrives.
+    /// The check of the whole file's digest (see `file_digest`) then need not hash that piece
+    /// again. It is `false` if there is no such check. It is also `false` if the client has sent
+    /// `Cache-Control: no-cache`, because the check then hashes all bytes itself.
     pub(super) hashes_pieces_on_arrival: AtomicBool,
-    /// Whether the client has got bytes of any part from the agent that has replaced this one, or
-    /// straight from the upstream.
+    /// Whether the client has got bytes of any part from a supplier other than this agent's cache:
+    /// from the successor, or straight from the upstream.
     pub(super) has_used_other_supplier: AtomicBool,
 }
 
@@ -137,9 +137,10 @@ impl ByteAccount {
         counts.upstream_reason = counts.upstream_reason.max(Some(reason));
     }
 
-    /// Takes a *sample*: a running pull calls this regularly with the reason, `wait`, for which its
-    /// next piece is missing. The time since the last sample is added to that reason. The pulls of
-    /// a file's parts share the time of the last sample, so no time counts twice.
+    /// Takes a *sample* of what a pull is waiting for. A running pull calls this regularly, and
+    /// `wait` says why its next piece is missing. The time since the previous sample is added to
+    /// the total for `wait`. That sample may be from the pull of another part of the same file, so
+    /// no time counts twice.
     pub(super) fn record_wait(
         &self,
         wait: Wait,
@@ -148,8 +149,8 @@ impl ByteAccount {
     ) {
         let mut counts = lock(&self.counts);
         let since = counts.sampled_at.replace(now).unwrap_or(pull_started_at);
-        // Samples come twice per `times::PULSE`. None is taken while no piece is needed, so a
-        // longer gap counts as only one `PULSE` of waiting.
+        // Samples come twice per `times::PULSE`, but only while the pull needs a piece. A longer
+        // gap was therefore not spent waiting, and counts as only one `PULSE`.
         let elapsed = now.saturating_duration_since(since).min(times::PULSE);
         counts.waits.add(wait, elapsed.as_millis() as u64);
     }
@@ -400,13 +401,15 @@ mod tests {
     }
 
     #[test]
-    fn a_truncated_blob_keeps_its_counts_and_blames_the_disk_only_if_peers_sent_it() {
+    fn counts_survive_a_truncation_and_the_disk_is_the_reason_only_if_peers_sent_bytes() {
         // Returns the bytes from peers, the bytes from the upstream, and the reason.
         let summary = |truncated: &ByteAccount| {
             let in_parts = ByteAccount::default();
             in_parts.copy_from_truncated(truncated);
             in_parts.add_bytes_from_upstream(4);
-            let ended = in_parts.summarize(Default::default(), 7, Duration::ZERO);
+            let names = Default::default();
+            let length = 7;
+            let ended = in_parts.summarize(names, length, Duration::ZERO);
             (ended.from_peers, ended.from_upstream, ended.upstream_reason)
         };
         let truncated = ByteAccount::default();

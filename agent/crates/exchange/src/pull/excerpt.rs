@@ -2,13 +2,14 @@
 //! possible.
 //!
 //! Peers share short ranges through the excerpt. A range is fetched in whole pieces, so with small
-//! pieces the upstream sends little more than the range's length. The excerpt's pieces never become
-//! part of the blob, and only the module `audit` checks them against a digest.
+//! pieces the upstream sends little more than the range's length. The excerpt's pieces are never
+//! copied into the blob, and only the module `audit` checks them against the blob's digest.
 
 use darter_tracker::{Geometry, PieceSize, TaskId};
 
-/// Separates the IDs of excerpts from every other use of the hash. All releases must give the same
-/// ID the same pieces, so a change of the piece size needs a new value here.
+/// Separates the IDs of excerpts from every other use of BLAKE3. Agents of different releases must
+/// agree on the pieces of a task with a given ID, so a change to `piece_size` needs a new value
+/// here.
 const ID_HASH_CONTEXT: &str = "darter: the excerpt of a blob or file";
 
 /// These bytes replace the start of the hash in the ID of every excerpt, so that any node can
@@ -30,7 +31,7 @@ pub(super) fn is_excerpt(task: &TaskId) -> bool {
 }
 
 /// Returns the piece size of an excerpt: 4 KiB for a blob of up to 256 MiB. Beyond that, the piece
-/// size doubles whenever the length does.
+/// size doubles whenever the length does, because a task has at most `Geometry::PIECES_MAX` pieces.
 pub(super) fn piece_size(length: u64) -> PieceSize {
     let piece_bytes_min = length.div_ceil(u64::from(Geometry::PIECES_MAX));
     PieceSize::clamped(piece_bytes_min.next_power_of_two())

@@ -4,8 +4,8 @@
 //!
 //! A file is large if it exceeds `Sizes::unsplit_file_bytes_max`. Any other file, and a layer of
 //! any length, is normally one task. Such a task is still split if the cache has no space for all
-//! of it, or if the cache's disk is too slow. It may also be read from the parts that members have,
-//! after a read of the whole blob or of its excerpt has failed.
+//! of it, or if the cache's disk is too slow. If a read of such a task or of its excerpt fails, the
+//! read may also continue from parts that members have.
 //!
 //! This module computes the parts' task IDs, and `reader` streams the parts. The module `segments`
 //! splits files of unknown length instead.
@@ -17,8 +17,9 @@ use std::ops::Range;
 use darter_common::sizes::Sizes;
 use darter_tracker::TaskId;
 
-/// Separates the IDs of parts from every other use of the hash. A change of the length of parts
-/// needs a new value here.
+/// Separates the IDs of parts from every other use of BLAKE3. Agents of different releases must
+/// agree on the bytes of a part with a given ID, so a change to the length of parts needs a new
+/// value here.
 const ID_HASH_CONTEXT: &str = "darter: a part of a large file";
 
 /// A range of one task.
@@ -110,6 +111,7 @@ mod tests {
             parts.iter().map(|(_, length)| length).sum::<u64>(),
             UNSPLIT_BYTES_MAX + 1
         );
+        // `UNSPLIT_BYTES_MAX` fills eight parts, and the extra byte is the ninth.
         assert_eq!(parts.len(), 9);
         let (_, last_part_length) = parts[8];
         assert_eq!(last_part_length, 1);

@@ -24,14 +24,14 @@ use super::request::ClientIdentity;
 use super::segments::readers::UpstreamReads;
 use super::split_tasks::SplitTasks;
 
-/// The number of tasks whose reads and holders are remembered. The least recently used is
+/// The number of tasks whose reads and searches are remembered. The least recently used task is
 /// forgotten.
 const TASKS_MAX: usize = 512;
 
 /// The number of consecutive ranges after which a client is expected to keep reading in order.
 const SCAN_READS_MIN: u32 = 3;
 
-/// How long an upstream that has ignored a range is assumed to send only the whole blob.
+/// How long an upstream that has ignored a `Range` header is assumed to send only the whole blob.
 const IGNORES_RANGES_TTL: Duration = times::FORGET_AFTER;
 
 /// How long reads reuse the result of a search, counted from the search's start.
@@ -82,15 +82,16 @@ pub(super) struct StoredPieceCounts {
     pub(super) of_excerpt: u32,
 }
 
-/// Completes when an *audit* ends, which is the check of a blob's excerpt against its digest.
+/// A future that completes when an audit ends.
 pub(super) type Audit = Shared<BoxFuture<'static, ()>>;
 
-/// One search for the pieces that members have of a task. Reads of that task share the search.
+/// One query by this node, which asks all members which pieces of a task they have. The reads of
+/// that task share the result.
 pub(super) struct CachedSearch {
     started_at: Instant,
-    /// The holders in gossip when the search started, each with the number of quarters of the task
-    /// that it had.
-    announced: Vec<(NodeId, u8)>,
+    /// The holders that gossip had announced when the search started. The number is how much of the
+    /// task each one had, in quarters from 0 to 4.
+    announced_holders: Vec<(NodeId, u8)>,
     /// The pieces that at least one member has.
     pub(super) pieces_of_any_member: OnceCell<Bitmap>,
 }
@@ -178,8 +179,8 @@ impl Reads {
         self.with_recent(task, |reads| reads.was_stream_only = true);
     }
 
-    /// Returns a task's latest audit. Calls `start` for a new one if the task's excerpt has a
-    /// piece, and the `stored` numbers differ from those at the last audit.
+    /// Returns a task's latest audit. First calls `start` for a new audit if a piece of the task's
+    /// excerpt is stored, and the counts in `stored` have changed since the last audit started.
     pub(super) fn latest_audit_or_start(
         &self,
         task: TaskId,
@@ -204,7 +205,7 @@ impl Reads {
     }
 
     /// Returns the blob that an excerpt belongs to, or `None` if that blob has not been read
-    /// recently. Returns any other task unchanged.
+    /// recently. If `task` is no excerpt, returns `task` itself.
     pub(super) fn resolve_excerpt_to_blob(&self, task: TaskId) -> Option<TaskId> {
         if !excerpt::is_excerpt(&task) {
             return Some(task);
@@ -215,24 +216,23 @@ impl Reads {
         blobs.find(|blob| excerpt::excerpt_id_of(blob) == task)
     }
 
-    /// Returns the shared search for a task's pieces. A new one replaces it after [`SEARCH_TTL`],
-    /// or when `announced` has changed, which has the holders in gossip with their numbers of
-    /// quarters.
+    /// Returns the shared search for a task's pieces. A new search replaces it after
+    /// [`SEARCH_TTL`], or when the current `announced_holders` differ from those at its start.
     pub(super) fn cached_search(
         &self,
         task: TaskId,
-        announced: Vec<(NodeId, u8)>,
+        announced_holders: Vec<(NodeId, u8)>,
     ) -> Arc<CachedSearch> {
         let mut cached_searches = self.cached_searches.lock();
         if let Some(cached_search) = cached_searches.get(&task)
             && clock::since(cached_search.started_at) < SEARCH_TTL
-            && cached_search.announced == announced
+            && cached_search.announced_holders == announced_holders
         {
             return cached_search.clone();
         }
         let cached_search = Arc::new(CachedSearch {
             started_at: clock::now(),
-            announced,
+            announced_holders,
             pieces_of_any_member: OnceCell::new(),
         });
         cached_searches.put(task, cached_search.clone());

@@ -26,9 +26,10 @@ pub struct MirrorSettings {
     pub is_remote_explicit: bool,
     /// Whether the mirror's requests for blobs are forwarded to the registry, without the swarm.
     pub bypasses_swarm: bool,
-    /// Pull-through caches: the URL of each, with a pattern for the registry behind it. A registry
-    /// with several names has an entry for each. The URL's path replaces the `/v2` at the start of
-    /// a request's path.
+    /// Patterns for registries, each with the URL of the pull-through cache to ask in that
+    /// registry's place. A registry with several names has an entry for each name. The URL's path
+    /// replaces the `/v2` at the start of a request's path: with `https://cache.example/v2/hub`,
+    /// `/v2/a/tags/list` becomes `/v2/hub/a/tags/list`.
     pub via: Vec<(HostPattern, Uri)>,
     /// The names that a loopback client may send in `Host`. Others are refused, to prevent DNS
     /// rebinding.
@@ -38,8 +39,9 @@ pub struct MirrorSettings {
 /// Returns the server of a registry's API. Users write Docker Hub as in image references
 /// (`docker.io`), but its API is at `registry-1.docker.io`.
 pub(crate) fn api_server(registry: Server) -> Result<Server, ServerError> {
-    if registry.host() == DOCKER_HUB_HOSTS[0] {
-        return Server::https(&format!("{}:{}", DOCKER_HUB_HOSTS[1], registry.port()));
+    let [image_name_host, api_host, ..] = DOCKER_HUB_HOSTS;
+    if registry.host() == image_name_host {
+        return Server::https(&format!("{api_host}:{}", registry.port()));
     }
     Ok(registry)
 }
@@ -108,7 +110,7 @@ impl Mirror {
     }
 
     /// Returns whether there is a pull-through cache on `server` whose API root is `prefix`
-    /// followed by `/v2/`.
+    /// followed by `/v2/`. For a cache at `/api/docker/quay/v2`, the prefix is `/api/docker/quay`.
     pub(super) fn has_pull_through_cache_under(&self, server: &Server, prefix: &str) -> bool {
         let root = format!("{prefix}{API_ROOT_PATH}/");
         self.via.iter().any(|via| {
@@ -134,8 +136,8 @@ impl Mirror {
         self.is_remote_explicit && self.remote.is_some() || has_ns_parameter(uri)
     }
 
-    /// Maps a path to its registry. `port_registry` is the registry of the request's port, if that
-    /// port mirrors only one.
+    /// Maps a path to its registry. `port_registry` is given if the request has arrived at a port
+    /// of the agent that mirrors only that registry.
     pub(super) fn resolve(
         &self,
         uri: &Uri,
@@ -201,10 +203,10 @@ impl Mirror {
         })
     }
 
-    /// Returns the server for the value of an `ns` parameter. That is `remote` if it names the same
-    /// registry, so that the configured scheme applies. For a client that treats its mirror as
-    /// Docker Hub, as Docker and BuildKit do, an explicit `remote` also replaces Docker Hub
-    /// (`docker.io`).
+    /// Returns the server for the value of an `ns` parameter. If the value names the same registry
+    /// as `remote`, this returns `remote`, so that its configured scheme applies. For a client that
+    /// treats its mirror as Docker Hub, as Docker and BuildKit do, an explicit `remote` also
+    /// replaces Docker Hub (`docker.io`).
     fn registry_for_namespace(
         &self,
         namespace: &str,
@@ -212,7 +214,8 @@ impl Mirror {
     ) -> Option<Server> {
         let named = Server::https(&unescape(namespace)?).ok()?;
         // Docker treats its mirror as a replacement for Docker Hub, even if it names Docker Hub in
-        // `ns`, as Docker 29 does. A pull-through cache for Docker Hub takes precedence.
+        // `ns`, as Docker 29 does. A pull-through cache for Docker Hub takes precedence over
+        // `remote`.
         let remote_replaces_docker_hub = treats_mirror_as_docker_hub
             && self.is_remote_explicit
             && !self.via.iter().any(|via| named.matches(&via.behind));
@@ -535,6 +538,7 @@ mod tests {
                 url
             );
         }
+        // `/v2/hubble` begins with the text `/v2/hub`, but is not below that path.
         let mirrored = ask(&mirror, CONTAINERD, "/v2/a/b?ns=docker.io").unwrap();
         assert_eq!(
             mirrored

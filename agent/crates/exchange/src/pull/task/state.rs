@@ -20,7 +20,8 @@ pub(super) struct PullReaders {
     /// Whether the blob is being prefetched.
     pub(super) prefetching: bool,
     /// The time until which the pull wants all pieces, because a client has requested the whole
-    /// blob. The client may return for the rest, perhaps in several ranges.
+    /// blob. This time extends beyond the end of that client's reader, because the client may
+    /// request the rest of the blob afterwards, perhaps in several ranges.
     pub(super) whole_blob_wanted_until: Option<Instant>,
     /// The time since which the pull has had neither a reader nor a prefetch.
     idle_since: Option<Instant>,
@@ -74,9 +75,10 @@ impl PullReaders {
 
 /// A request to the upstream that has not ended.
 pub(super) struct OpenRun {
-    /// Each number sent here, a *credit*, allows `job` to read that many further pieces, which it
-    /// stores together. `job` is the tokio task that reads the response.
+    /// Each number sent here, a *credit*, allows `job` to read that many further pieces, and to
+    /// store them together.
     pub(super) credits: mpsc::Sender<u32>,
+    /// The tokio task that reads the response.
     pub(super) job: AbortHandle,
     /// The client whose URL and headers the request has.
     pub(super) client: PullClient,
@@ -84,8 +86,9 @@ pub(super) struct OpenRun {
     pub(super) started_at: Instant,
     /// The time at which bytes last arrived.
     pub(super) received_at: Option<Instant>,
-    /// Whether the same range has been requested once more, because this request gets no response
-    /// and neighbours wait for its pieces. This request stays open meanwhile.
+    /// Whether a second request for the same range has been sent, to find out whether the first one
+    /// hangs. That happens if the first request gets no response while the pull has neighbours.
+    /// The first request stays open meanwhile.
     pub(super) is_retried: bool,
 }
 
