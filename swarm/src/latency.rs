@@ -2,8 +2,8 @@
 //! that many *extra* pieces must be in flight, beyond those that a link without latency needs.
 //!
 //! The estimate is based on the *response time*: how long a peer takes to request a piece after
-//! this node has given it a turn. The estimate also sets the number of extra download slots
-//! ([`crate::download_slots`]), since most members both send and receive.
+//! this node has given it a turn. So it is measured on uploads. Most members both send and receive,
+//! so the same measurement also serves for this node's downloads ([`crate::download_slots`]).
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -20,8 +20,9 @@ const PEERS_MAX: usize = 256;
 #[derive(Debug)]
 pub(crate) struct LatencyEstimator {
     extra_pieces_max: usize,
-    /// Each peer's fastest response. Slower responses include waiting for the CPU and queueing at a
-    /// busy link, which grows with the number of pieces in flight.
+    /// Each peer's shortest response time. Longer ones include waiting for the CPU and queueing at
+    /// a busy link. If they counted, extra pieces would lengthen the queue, and the longer queue
+    /// would in turn allow more extra pieces.
     fastest_responses: BTreeMap<NodeId, Duration>,
     /// The number of responses that `fastest_responses` is based on.
     response_count: usize,
@@ -71,9 +72,10 @@ impl LatencyEstimator {
     /// The number of extra turns to give out ahead of the active uploads, in addition to the fixed
     /// `upload::TURNS_AHEAD`.
     pub(crate) fn extra_turns(&self) -> usize {
-        // The added 0.25 makes a fraction of a quarter round up, because a peer may respond to a
-        // turn more slowly than it did at its fastest.
-        ((pieces_per_response(self.response_time(), self.piece_interval) + 0.25).round() as usize)
+        // With the added 0.25, 1.25 pieces already round up to 2. This leaves a margin, because a
+        // peer may respond to a turn more slowly than it did at its fastest.
+        ((pieces_per_response_time(self.response_time(), self.piece_interval) + 0.25).round()
+            as usize)
             .min(self.extra_upload_slots())
     }
 
@@ -91,14 +93,14 @@ impl LatencyEstimator {
 }
 
 /// Returns the extra pieces allowed in flight for a response time and a piece interval. The result
-/// is twice the number of pieces that can be sent within the response time, because a slot also
-/// stays occupied until its piece is acknowledged.
+/// is twice the number of pieces that can be sent within the response time, because a slot waits
+/// twice: for the peer's request, and for the acknowledgement of the piece.
 pub(crate) fn extra_pieces(response_time: Duration, piece_interval: Duration) -> usize {
-    (pieces_per_response(response_time, piece_interval) * 2.0).round() as usize
+    (pieces_per_response_time(response_time, piece_interval) * 2.0).round() as usize
 }
 
 /// The number of pieces that can be sent within one response time.
-fn pieces_per_response(response_time: Duration, piece_interval: Duration) -> f64 {
+fn pieces_per_response_time(response_time: Duration, piece_interval: Duration) -> f64 {
     if piece_interval.is_zero() {
         0.0
     } else {
@@ -140,7 +142,8 @@ mod tests {
 
     #[test]
     fn high_latency_allows_extra_pieces() {
-        // Takes a response time and a piece interval, both in microseconds.
+        // Takes a response time and a piece interval, both in microseconds. A piece of 256 KiB
+        // takes 21,000 microseconds at 100 Mb/s, and 210 at 10 Gb/s.
         let extra_slots_and_turns = |response_us, interval_us| {
             let estimator = estimator_with(&[response_us], interval_us);
             (estimator.extra_upload_slots(), estimator.extra_turns())

@@ -5,9 +5,9 @@
 //! it break off, so its pull keeps trying for longer. A *pause* is a backoff that the upstream has
 //! asked for, usually with `Retry-After`.
 //!
-//! After a 429, a client without any bytes usually does not wait for the retries. It waits only if
-//! the swarm's own requests may have caused the limit, or a peer may deliver.
-//! `Downloader::is_rate_limited_without_agent_too` decides that.
+//! A client that has received nothing yet usually gets the upstream's 429 without waiting for the
+//! pull's retries. It waits only if this node's other requests may have caused the rate limit, or
+//! if a peer may deliver the bytes. `Downloader::is_rate_limited_without_agent_too` decides that.
 
 use std::time::{Duration, Instant};
 
@@ -15,8 +15,8 @@ use crate::backoff::backoff;
 use crate::times;
 
 /// How long the agent holds back the headers of a response while it waits for the first bytes.
-/// Until then, a client can be given the upstream's own failure. Some clients give up after 5 s of
-/// silence.
+/// Until the headers are sent, a client can still be given the upstream's own error status. The
+/// delay is below 5 s, because some clients give up after that long without a response.
 pub const HEADERS_DELAY_MAX: Duration = Duration::from_secs(4);
 
 /// How long a pull whose upstream fails waits for a home to name holders. It is shorter than
@@ -31,7 +31,7 @@ pub(crate) const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 pub(crate) const PAUSE_WAITED_MAX: Duration = Duration::from_secs(10);
 
 /// The number of failed requests after which a pull gives up, if it has no bytes and no neighbour
-/// offers it a piece.
+/// offers it a piece. A failure may count as more or less than one (see `ErrorClass::weight`).
 const FAILURES_MAX: u32 = 3;
 
 /// The reason that an upstream did not serve a request.
@@ -90,7 +90,8 @@ impl ErrorClass {
     fn weight(self) -> u32 {
         match self {
             _ if self.pause().is_some_and(|pause| pause > PAUSE_WAITED_MAX) => FAILURES_MAX,
-            // A short rate limit is no reason to give up. A direct client would have to wait too.
+            // A short rate limit is no reason to give up. Without the agent, the client would have
+            // to wait too.
             Self::Limited(_) => 0,
             _ => 1,
         }
@@ -111,9 +112,9 @@ pub struct PullConditions {
 pub(crate) struct PullState<'a> {
     pub(crate) conditions: PullConditions,
     pub(crate) stored_piece_count: u32,
-    /// Whether the pull has a reason of its own not to fetch: no piece is wanted at present, it has
-    /// recently waited behind this node's other pulls, or it is a prefetch that is suspended during
-    /// a rate limit.
+    /// Whether the pull has a reason of its own not to fetch: it has all pieces that are wanted at
+    /// present, it has recently waited behind this node's other pulls, or it is a prefetch that is
+    /// suspended during a rate limit.
     pub(crate) has_reason_not_to_fetch: bool,
     /// Whether bytes from the upstream are arriving.
     pub(crate) is_receiving_from_upstream: bool,
@@ -153,7 +154,8 @@ pub(crate) struct RetryPolicy {
     weighted_failures: u32,
     is_refused: bool,
     retry_at: Option<Instant>,
-    /// The time since which the upstream has only asked for pauses.
+    /// The start of the current series of failures that have all asked for a pause. Any other
+    /// failure ends the series, and so does a new piece.
     paused_since: Option<Instant>,
     /// Whether the last failure was a rate limit.
     is_rate_limited: bool,
@@ -293,8 +295,9 @@ impl RetryPolicy {
         }
 
         let may_be_offered = || awaits_home || (pull.is_wanted_piece_offered)();
-        // The upstream keeps failing, and the pull has no piece, or has neither gained nor served
-        // any. It then waits for peers at most as long as it would wait out a pause.
+        // If the upstream keeps failing, a pull with little to lose gives up early. That is a pull
+        // that has no piece at all, or has moved no bytes. It waits for peers for at most
+        // `PAUSE_WAITED_MAX`.
         let is_failing = self.weighted_failures >= FAILURES_MAX
             && (pull.stored_piece_count == 0 || has_moved_no_bytes)
             && (stalled_for >= PAUSE_WAITED_MAX || has_moved_no_bytes && !may_be_offered());
@@ -304,9 +307,9 @@ impl RetryPolicy {
             .paused_since
             .is_some_and(|since| now >= since + total_pause_max);
         let is_stalled = stalled_for >= STALL_TIMEOUT && !pull.is_receiving_from_upstream;
-        // A client without any bytes faces a long pause, and can still be given the upstream's
-        // status. Pieces that have arrived from peers do not help that client while the piece that
-        // it needs first is missing.
+        // A client that has received nothing would have to wait out a long pause, and can still be
+        // given the upstream's status instead. The pull then gives up even if peers have delivered
+        // some pieces, because the client cannot start without the piece that it needs first.
         let faces_long_pause = pull.has_waiting_reader
             && !pull.conditions.has_client_received_bytes
             && now < self.started_at + HEADERS_DELAY_MAX
@@ -348,7 +351,7 @@ mod tests {
     const OTHER_CREDENTIALS: bool = true;
 
     /// Returns when and why a pull with `stored_piece_count` pieces ends, if every request fails
-    /// with `error_class`.
+    /// with `error_class`. `is_offered` says whether a neighbour offers a wanted piece.
     fn end_of(
         error_class: ErrorClass,
         stored_piece_count: u32,
@@ -419,7 +422,8 @@ mod tests {
     #[test]
     fn a_pull_whose_upstream_fails_waits_for_a_home() {
         waits_for_a_home(ErrorClass::Down);
-        // A pull that began in an outage has no token when the registry returns.
+        // A pull that began in an outage has no token, so the registry responds with a 401 once it
+        // is back. A home may still name a member that has the blob.
         waits_for_a_home(ErrorClass::Refused);
     }
 
@@ -444,9 +448,11 @@ mod tests {
             policy.poll_give_up(&pull, start + after).is_some()
         };
         // `times::GONE` is shorter than `HOME_TIMEOUT`.
-        assert!(!gives_up(true, times::GONE));
-        assert!(gives_up(false, times::GONE));
-        assert!(gives_up(true, HEADERS_DELAY_MAX - times::PULSE));
+        let home_awaited = true;
+        let home_answered = false;
+        assert!(!gives_up(home_awaited, times::GONE));
+        assert!(gives_up(home_answered, times::GONE));
+        assert!(gives_up(home_awaited, HEADERS_DELAY_MAX - times::PULSE));
     }
 
     #[test]
@@ -481,7 +487,9 @@ mod tests {
 
     #[test]
     fn only_the_pause_after_a_429_counts_as_a_rate_limit() {
-        for (error_class, is_replaced, millis, expected) in [
+        // `millis` is the pull's age. At 100 ms the pull is too young to know of other members, and
+        // at 1000 ms the pause is over.
+        for (error_class, credentials, millis, expected) in [
             (ErrorClass::Limited(SECOND), SAME_CREDENTIALS, 300, true),
             (ErrorClass::Limited(SECOND), SAME_CREDENTIALS, 100, false),
             (ErrorClass::Limited(SECOND), SAME_CREDENTIALS, 1000, false),
@@ -490,9 +498,9 @@ mod tests {
         ] {
             let start = Instant::now();
             let mut policy = RetryPolicy::new(0, start);
-            policy.record_failure(error_class, is_replaced, start);
+            policy.record_failure(error_class, credentials, start);
             let waits = policy.waits_for_rate_limit(start + Duration::from_millis(millis));
-            assert_eq!(waits, expected, "{error_class:?} {is_replaced} {millis}");
+            assert_eq!(waits, expected, "{error_class:?} {credentials} {millis}");
         }
     }
 

@@ -21,8 +21,8 @@ const CLOCK_LAG_MS_MAX: u64 = 1000;
 /// the clock went back.
 ///
 /// Disk errors are only logged. If the last epoch is lost and the clock has gone back, the result
-/// is too low. Members that know a higher epoch for this node then tell it that epoch when it
-/// joins.
+/// is too low. When this node joins, members that remember a higher epoch at its address then send
+/// it that epoch, and the node rejoins with a still higher one.
 pub fn advance_and_save(dir: &Path) -> u64 {
     let parse = |_version, body: &[u8]| str::from_utf8(body).ok()?.trim().parse::<u64>().ok();
     let last_epoch = FILE.read(dir, parse).unwrap_or(0);
@@ -69,7 +69,7 @@ mod tests {
             9_000_000_000_000_000_001,
             "the clock went back"
         );
-        fs::write(dir.path().join(FILE.name), "torn").unwrap();
+        fs::write(dir.path().join(FILE.name), "not a number").unwrap();
         assert!(advance_and_save(dir.path()) >= first);
     }
 
@@ -84,6 +84,7 @@ mod tests {
         for _ in 0..2 {
             assert_eq!(advance_and_save(dir.path()), 9_000_000_000_000_000_001);
         }
+        // A directory in place of the epoch's file makes the read fail too.
         fs::remove_file(dir.path().join(FILE.name)).unwrap();
         fs::create_dir(dir.path().join(FILE.name)).unwrap();
         assert!(advance_and_save(dir.path()) >= first);

@@ -51,15 +51,17 @@ pub async fn reload(args: &ReloadArgs) -> anyhow::Result<()> {
             && HotRestart::has_socket(&args.handover_dir),
         "this process is not a darter agent, or it has another --handover-dir"
     );
+    // With `LoadCredential=secret:...`, systemd copies the cluster's secret into this directory
+    // only when the service starts. The successor would therefore miss a change of the secret.
     let systemd_credentials_dir = std::env::var_os("CREDENTIALS_DIRECTORY").map(PathBuf::from);
     if systemd_credentials_dir.is_some_and(|directory| directory.join("secret").exists()) {
         print_error(
             "the secret is the credential that systemd copied at the start: restart if it has changed",
         );
     }
-    // The shell starts the successor in the background and exits at once, so the successor becomes
-    // a child of systemd. That matters because systemd waits for a service's main process to stop
-    // only if that process is its child.
+    // The shell starts the successor in the background and exits at once, so systemd adopts the
+    // orphaned successor. The successor will be the service's main process, and when systemd stops
+    // a service, it waits for the main process only if that process is its child.
     let mut shell = Command::new("/bin/sh")
         .args(["-c", r#""$@" &"#, "sh"])
         .args(words)

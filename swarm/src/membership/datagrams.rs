@@ -1,5 +1,7 @@
 //! Seals (encrypts and authenticates) outgoing gossip datagrams, and opens (checks and decrypts)
 //! incoming ones.
+//!
+//! A *request* is a gossip message to which the receiver responds, such as a ping.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -51,8 +53,8 @@ impl Datagrams {
     }
 
     /// Opens a received datagram. A new sender must first answer a random *challenge*, to prove
-    /// that its datagrams are not replays. The sealer is needed to send such a challenge, or to
-    /// answer one.
+    /// that its datagrams are not replays. The opener is lent the sealer, so that it can seal such
+    /// a challenge, or the answer to one.
     pub(super) fn unseal(
         &mut self,
         datagram: &[u8],
@@ -62,9 +64,9 @@ impl Datagrams {
         self.opener.handle(now, datagram, &mut self.sealer, rng)
     }
 
-    /// Seals a plaintext and queues it. Unlike `send_with_tcp_retry`, this does not repeat the
-    /// datagram. If the receiver has not been heard from and the network seems to drop UDP, the
-    /// datagram goes over both UDP and TCP.
+    /// Seals and queues a message that is not a request, and so is never repeated. It takes the
+    /// transport on which the receiver was last heard from. If there is none, it goes over UDP, and
+    /// also over TCP if the network seems to drop UDP.
     pub(super) fn send(&mut self, to: SocketAddr, plaintext: &[u8]) {
         for transport in self
             .fallback

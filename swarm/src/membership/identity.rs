@@ -26,9 +26,9 @@ pub struct Member {
     /// A number that grows when the agent starts or rejoins. If two identities claim one gossip
     /// address, the higher epoch wins.
     pub epoch: u64,
-    /// Its role.
+    /// Whether it is a seed or an ordinary node.
     pub role: Role,
-    /// A number that stands for its zone's label. 0 means no zone.
+    /// A hash of its zone's label, the setting `node.zone`. 0 means no zone.
     pub zone: u16,
 }
 

@@ -10,7 +10,7 @@
 //! its *ledger*, which is the saved list of its orders (`ledger`). This needs no coordinator, and a
 //! copy is dropped only after its replacement is complete.
 //!
-//! `offered` remembers which orders from rules this node has already sent.
+//! The module `offered` remembers which orders from rules this node has already sent.
 
 mod ledger;
 mod offered;
@@ -48,8 +48,8 @@ const ROUND_INTERVAL: Duration = Duration::from_secs(60);
 /// next round (see [`Keeper::run`]).
 const REFUSALS_MAX: usize = 16;
 
-/// The number of attempts to pull one blob, a second apart. A node that has the blob only in its
-/// runtime may still be hashing it, and cannot share it until then.
+/// The number of attempts to pull one blob, a second apart. A peer that has the blob only in its
+/// runtime cannot share it before it has hashed it, and may still be doing so.
 const FETCH_ATTEMPTS: usize = 10;
 
 /// How long members may take to accept a release.
@@ -64,7 +64,7 @@ pub enum KeepError {
          its registry"
     )]
     NotHere(ImageName),
-    /// Too few nodes keep the image. Those that do keep it continue to look for more.
+    /// Too few nodes keep the image. The existing keepers continue to look for further keepers.
     #[error(
         "{name} is kept on {kept} of {copies} nodes. More nodes with enough cache space are \
          needed: kept images take at most half of cache.max_size, and none of cache.min_free"
@@ -150,8 +150,8 @@ impl Keeper {
     pub(crate) async fn keep(&self, name: &ImageName, copies: u8) -> Result<(), KeepError> {
         let image = self.inventory.find_by_exact_name(name).await;
         let image = image.ok_or_else(|| KeepError::NotHere(name.clone()))?;
-        // In a command's order, `named_at` is the time of the command. It decides which of two
-        // orders is the later one.
+        // An order's `image.named_at` decides which of two orders for one name is the later one.
+        // For an operator's command, it is therefore set to the time of the command.
         self.place(&KeepOrder {
             image: Image {
                 named_at: SystemTime::now(),
@@ -204,7 +204,8 @@ impl Keeper {
             if is_round {
                 last_round_at = Instant::now();
                 last_roster = roster;
-                // `sent_orders` has only the images that are still on this node.
+                // An order is retried only if its image is still on this node. `sent_orders` has
+                // forgotten the other images.
                 orders.extend(
                     unplaced
                         .drain(..)
@@ -236,9 +237,10 @@ impl Keeper {
     /// Returns the orders that are due for the local images that a rule keeps. An order is due if
     /// its image is new or has gained a platform.
     ///
-    /// An order is also due if the image's `named_at` has advanced by a minute, or past that of
-    /// another image, because keepers drop the oldest images first. `named_at` is the time at which
-    /// containerd assigned the image's name, or the registry last confirmed that name.
+    /// A rule keeps only the latest images of a repository, by their `named_at`. That is the time
+    /// at which containerd assigned the image's name, or the registry last confirmed that name. The
+    /// keepers must hear when it changes, so an order is also due if the image's `named_at` has
+    /// advanced by a minute, or past that of another image in the repository.
     async fn due_rule_orders(&self, sent_orders: &mut SentKeepOrders) -> Vec<KeepOrder> {
         let is_kept = |repository: &str| self.copies_by_rule(repository) > 0;
         let mut images = self.inventory.distinct_images(is_kept).await;
@@ -329,8 +331,9 @@ impl Keeper {
                 }
             }
         }
-        // `None` stands for this node. If it is not among the keepers, it need not keep a copy.
-        if keepers.iter().all(Option::is_some) {
+        // `None` stands for this node.
+        let is_this_node_a_keeper = keepers.iter().any(Option::is_none);
+        if !is_this_node_a_keeper {
             self.drop_order(order).await;
         }
         Ok(())
@@ -390,7 +393,7 @@ impl Keeper {
         if order.copies > 0 && !self.store.has_room_for_kept_images(total_bytes) {
             return KeepReply::Failed;
         }
-        // The blobs of both `ledger` and `next_ledger` stay pinned until the new order is complete.
+        // The blobs of both `ledger` and `next_ledger` stay pinned until all new blobs are fetched.
         self.store.replace_kept_image_pins(
             blobs
                 .into_keys()

@@ -4,7 +4,8 @@
 //! containerd does not record that. It has one record per name, with the times `created_at` and
 //! `updated_at`. Importing, pulling or tagging an image under an existing name leaves `created_at`
 //! as it is. Any update moves `updated_at`, even a change of a label. The agent therefore remembers
-//! each name's target, and takes `updated_at` only when the target has changed.
+//! each name's target. When it finds that the target has changed, it takes the record's
+//! `updated_at` as the time of that change.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -48,8 +49,8 @@ impl NamingTimes {
         Self { directory, targets }
     }
 
-    /// Determines when each image in containerd's list got its name. `stored_at` returns when a
-    /// manifest arrived on this node.
+    /// Determines when each name in containerd's list got its target. `stored_at` gives the time at
+    /// which a manifest arrived on this node.
     pub(crate) async fn assign_times<F: Future<Output = Option<SystemTime>>>(
         &mut self,
         images: Vec<RuntimeImage>,
@@ -64,8 +65,8 @@ impl NamingTimes {
             let estimate = match self.targets.get(&key) {
                 Some((target, since)) if *target == root.digest => *since,
                 Some(_) => image.updated_at,
-                // The history is unknown, but a name cannot get a target before that target is
-                // stored.
+                // The agent has not seen this name before. The earliest possible time is used: a
+                // name cannot get a target before that target is stored.
                 None => stored_at(root).await.unwrap_or(image.created_at),
             };
             // A name that was removed and added again has a new `created_at`. No name can have got
@@ -101,10 +102,10 @@ mod tests {
         SystemTime::UNIX_EPOCH + Duration::from_secs(seconds)
     }
 
-    /// Returns the `named_at` that a freshly started agent assigns to one record. `target` is each
-    /// byte of the manifest's digest, and also the time at which the manifest was stored.
-    /// `record_times` has `created_at` and `updated_at`. All times are seconds since the Unix
-    /// epoch.
+    /// Returns the `named_at` that a freshly started agent assigns to one record. `target` is the
+    /// time at which the record's manifest was stored. It also identifies the manifest, whose
+    /// digest is made from it. `record_times` has `created_at` and `updated_at`. All times are
+    /// seconds since the Unix epoch.
     async fn named_at(
         directory: &tempfile::TempDir,
         target: u8,
@@ -151,6 +152,7 @@ mod tests {
         for (event, target, record_times, expected_named_at) in [
             ("label", 9, [10, 50], 10),
             ("import of another image, and label", 29, [10, 50], 29),
+            // The record's times lie before the arrival of the manifest.
             ("build with a fixed date", 29, [1, 1], 1),
         ] {
             let directory = tempfile::tempdir().unwrap();

@@ -86,9 +86,11 @@ pub enum StoreError {
     StreamedBytesDiffer,
     /// Every piece matched its proof, but the blob does not match its digest. The upstream, or a
     /// member that has signed one of the proofs, is at fault. The blob is not served. Discard it
-    /// and fetch it again. A runtime blob with the wrong bytes gives this error too. So does a
-    /// *forged* piece, for which a member has vouched although it does not match its proof (see the
-    /// module `publish`).
+    /// and fetch it again.
+    ///
+    /// Two other cases give this error too. One is a runtime blob with the wrong bytes. The other
+    /// is a *forged* piece: a member has vouched for the piece, but it does not match its proof
+    /// (see the module `publish`).
     #[error("the blob does not match its digest")]
     Poisoned,
     /// The blob was discarded, or its files were deleted externally. Create it again.

@@ -99,10 +99,10 @@ pub(super) struct EvictionCandidate {
 
 /// Returns the free bytes that a new blob of `needed_bytes` may count on.
 ///
-/// `closing_bytes` belong to deleted files that are still open, and become free once those are
-/// closed. They count only if the blob leaves `min_free_bytes` free even without them. So they can
-/// only provide the further space that the blob's client needs for its own copy of the blob (see
-/// `bytes_over_limits`).
+/// `closing_bytes` belong to deleted files that are still open, and become free once those files
+/// are closed. The blob itself and `min_free_bytes` must fit into the space that is free now.
+/// `closing_bytes` may only make up the room for a second copy, which the blob's client may store
+/// on the same disk (see `bytes_over_limits`).
 pub(super) fn expected_free_bytes(
     needed_bytes: u64,
     limits: &CacheLimits,
@@ -184,8 +184,8 @@ pub(super) fn select_for_sweep(
         return evicted;
     }
     // Pinned blobs are evicted only for the excess that all unpinned blobs together cannot cover.
-    // The relayed blobs count among the unpinned ones although they stay for now, because they
-    // expire within a minute.
+    // This sweep spares the relayed blobs. Their bytes still count in `unpinned_bytes`, because
+    // they can be evicted once they have been idle for `RELAY_IDLE_TIMEOUT`.
     let unpinned_bytes: u64 = remaining_blobs
         .iter()
         .filter(|blob| !blob.pinned)
@@ -234,7 +234,8 @@ fn relay_allowance(limits: &CacheLimits, candidates: &[EvictionCandidate], free_
         .max(free_with_only_pinned / LARGE_DISK_RELAY_DIVISOR);
     let max_unpinned_bytes = limits.max_bytes.saturating_sub(pinned_bytes);
     // The allowance must not push the free space below the kubelet's threshold. If the free space
-    // is below the threshold even without the unpinned blobs, that limit does not apply.
+    // is below the threshold even without the unpinned blobs, a smaller allowance would not help,
+    // so the threshold does not limit the allowance.
     let margin_bytes = limits.kubelet_threshold_bytes / THRESHOLD_MARGIN_DIVISOR;
     let max_bytes_for_kubelet =
         match free_with_only_pinned.checked_sub(limits.kubelet_threshold_bytes) {
@@ -472,7 +473,7 @@ mod tests {
         assert_eq!(
             ids(select_for_sweep(later, &limits, free_bytes)),
             [1, 2],
-            "there is room for one"
+            "blob 1 has been idle for too long, and of the other two the allowance fits only one"
         );
     }
 
@@ -484,7 +485,8 @@ mod tests {
             kubelet_threshold_bytes: 300,
             ..LIMITS
         };
-        // `free` is the disk's free space in bytes.
+        // `free` is the disk's free space in bytes. 310 must stay free: the threshold and its
+        // margin. With 280, the disk is below the threshold anyway, and a quarter of `free` fits.
         for (free, largest_fitting_bytes) in [(360, 50), (320, 10), (305, 0), (280, 70)] {
             let fits = |bytes| select_to_fit(bytes, Vec::new(), &limits, free).is_some();
             assert!(
@@ -546,6 +548,7 @@ mod tests {
             blob(3, 30, 60, UNUSED),
             blob(4, 30, 7, UNUSED),
         ];
+        // Blob 1 has been idle for too long. The rest still exceeds `max_bytes`, so blob 3 goes.
         assert_eq!(
             ids(select_for_sweep(cache, &LIMITS, AMPLE_FREE_BYTES)),
             [1, 3]
@@ -562,7 +565,7 @@ mod tests {
             )),
             [1]
         );
-        // The space of the idle blob is enough for a full disk, so the other blob stays.
+        // The disk is full, but evicting the idle blob restores `min_free_bytes`, so blob 2 stays.
         let free_bytes = 0;
         assert_eq!(
             ids(select_for_sweep(

@@ -4,9 +4,9 @@
 //!
 //! - A piece that has matched the digest in its proof is available as soon as it is stored.
 //! - Bytes that this node fetches from the upstream are available as they arrive
-//!   ([`BlobReader::stream_unverified`]), because they cannot be verified before the blob is
-//!   complete. They are compared with the stored piece before the reader continues, since that
-//!   piece may have come from elsewhere.
+//!   ([`BlobReader::stream_unverified`]). Waiting for their piece would prove nothing, because only
+//!   the digest of the complete blob can verify them. Before the reader continues, they are
+//!   compared with the piece that was stored, which may have come from a peer or another run.
 //! - If the range starts at the first byte, the last piece is withheld until the blob matches its
 //!   digest. A client that requested the whole blob thus never receives the end of a wrong one. For
 //!   a range that starts later, such as a resumed download, the caller must provide that
@@ -31,8 +31,8 @@ use super::state::BlobProgress;
 use super::stream_only::EarlyEnd;
 use super::verify::{self, VerifiedRange};
 
-/// Limit on the chunks that blocking threads read from disk at a time. Further readers wait, so
-/// that many readers do not take a thread and a chunk each.
+/// Limit on the chunks that blocking threads read from disk at a time. Further readers wait.
+/// Without the limit, each of very many readers would take a thread and the memory for a chunk.
 pub(crate) const BLOCKING_READS_MAX: usize = 32;
 
 /// A chunk that a reader returns may be a slice of the buffer in which its piece arrived, and then
@@ -293,8 +293,8 @@ impl BlobReader {
         self.offset
     }
 
-    /// Returns whether the files that the reader uses have the complete blob, so that it waits for
-    /// no piece.
+    /// Returns whether the files that the reader uses have the complete blob, so that the reader
+    /// never has to wait for a piece.
     #[must_use]
     pub fn has_complete_copy(&self) -> bool {
         self.has_replaced_files() || self.progress.borrow().status.is_verified()
@@ -375,21 +375,22 @@ impl BlobReader {
     fn lost_piece_count_if_readable(&self, piece: PieceIndex) -> Result<Option<u64>, StoreError> {
         let verify_before_stream = self.blob.context.settings.verify_before_stream;
         self.blob.with_state(|state| {
-            // The lost piece was in the blob's new files. This reader still has the old, complete
-            // ones.
+            // If a piece was lost from the blob's new files, a reader that still has the old,
+            // complete files is not affected.
             if state.lost_piece_count() > self.lost_piece_count_at_start
                 && self.has_replaced_files()
             {
                 return Ok(Some(state.lost_piece_count()));
             }
             state.ensure_usable()?;
-            // On a slow disk, a *transient* blob frees the pieces that its reader of the whole blob
-            // has passed (see `stream_only`).
+            // A transient blob has one reader that reads all of it, and frees the pieces that this
+            // one reader has passed (see `stream_only`). Another reader comes too late for them.
             if piece < state.freed_before {
                 return Err(StoreError::BlobIsTransient);
             }
-            // The caller goes on hashing from the state that `end_early` has returned. That state
-            // does not cover a piece that was lost and fetched again since.
+            // The caller of `end_early` checks the digest with the hash state that it got then. If
+            // a piece was lost and fetched again since, that state has hashed the piece's old
+            // bytes, so the new bytes would go unchecked.
             if self.is_shortened && state.lost_piece_count() > self.lost_piece_count_at_start {
                 return Err(StoreError::PieceLost);
             }

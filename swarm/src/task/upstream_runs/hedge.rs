@@ -15,10 +15,13 @@ use crate::times;
 use crate::tuning::FAR_FASTER_FACTOR;
 
 impl Downloader {
-    /// Requests the rest of a run again if it is far from done, and far slower than the last run
-    /// that has finished or was hedged (`usual_pieces_per_timeout`). If there is no such run to
-    /// compare with, the run is hedged only if the pull depends on it: either the pull has no
-    /// neighbours, or the run has at least half as many pieces left as the pull has yet to request.
+    /// Hedges each run that is far from done and far slower than usual. A run's *pace* is the
+    /// number of pieces that arrive in `times::TIMEOUT`. The usual pace is that of the last run
+    /// that has finished or was hedged.
+    ///
+    /// Until there is a usual pace, a run that is far from done is hedged only if the pull depends
+    /// on it. That is so if the pull has no neighbours, or if the run has at least half as many
+    /// pieces left as the pull has yet to request.
     pub(super) fn hedge_slow_runs(&mut self, now: Instant) {
         let is_measurement_due = |run: &Run| {
             // `Exact` means that the response ends with the run's last piece. Only a scattered run
@@ -51,9 +54,9 @@ impl Downloader {
             let Some(run) = self.upstream_runs.runs.get_mut(&id) else {
                 continue;
             };
-            // The pace is the number of pieces that arrived during this measurement, which lasted
-            // about `times::TIMEOUT`. At this pace, the run needs `pieces_left / pace` further
-            // periods of that length.
+            // This measurement has lasted about `times::TIMEOUT`. The run is far from done if it
+            // needs more than 2 further periods of that length, or more than 4 if there is no usual
+            // pace.
             let pace = run.next_piece - run.measured_from_piece;
             run.measured_since = now;
             run.measured_from_piece = run.next_piece;
@@ -71,8 +74,8 @@ impl Downloader {
             if is_slow && may_hedge {
                 tracing::debug!(task = %self.id, run = ?id, "a response is slow; asking again");
                 let first = PieceIndex(run.next_piece);
-                // The hedge's own pace will be compared with this one. If the whole upstream is
-                // slow, the hedge is therefore not hedged in turn.
+                // The slow pace becomes the usual one. If the whole upstream is slow, the hedge
+                // then does not count as slower than usual, and gets no hedge of its own.
                 self.upstream_runs.usual_pieces_per_timeout = Some(pace);
                 let rest = PieceRange {
                     first,
@@ -86,7 +89,8 @@ impl Downloader {
         }
     }
 
-    /// Stops a slow run whose hedge delivers, and a hedge whose slow run has ended.
+    /// Stops a slow run once bytes of its hedge have arrived. The hedge then takes over the slow
+    /// run's lease and purpose. Also stops a hedge whose slow run has ended.
     pub(super) fn stop_losers_of_hedges(&mut self) {
         let runs = &mut self.upstream_runs.runs;
         let pairs = runs.iter().filter_map(|(id, run)| match run.purpose {
@@ -106,7 +110,7 @@ impl Downloader {
                 {
                     hedge.lease = lease;
                     hedge.purpose = purpose;
-                    // This makes a report to the home due, which renews the inherited lease.
+                    // The flag causes a report to the home, and that report renews the lease.
                     hedge.has_unreported_pieces = true;
                     slow_id
                 }

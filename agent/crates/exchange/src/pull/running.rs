@@ -185,7 +185,7 @@ pub(super) struct Demand<'a> {
     /// The download of the whole file, if the task is one slice of it: a part (see `parts`) or a
     /// segment (see `segments`).
     pub(super) whole_file_download: Option<Arc<Download>>,
-    /// The number of running pulls at which no further one starts.
+    /// This demand starts no new pull if the node already runs this many.
     pub(super) pulls_max: usize,
 }
 
@@ -247,8 +247,9 @@ async fn start(pulls: &Arc<Pulls>, demand: Demand<'_>) -> Result<Arc<PullHandle>
     let blob = pulls
         .open_blob_and_claim_space(task, geometry, claimed_bytes)
         .await?;
-    // This is the last await, so a cancelled caller leaves no pull that the node's loop has not
-    // heard of.
+    // The place in the queue of the node's loop is reserved before the pull is created, and no
+    // await follows. So the caller cannot be cancelled between the creation of the pull and the
+    // message that tells the loop about it.
     let PullQueue(queue) = &context.queue;
     let queue_slot = queue.reserve().await.or(Err(PullError::Stopping))?;
     let serial = running.started_count.fetch_add(1, Ordering::Relaxed) + 1;
@@ -318,7 +319,8 @@ fn bytes_to_claim(pulls: &Pulls, demand: &Demand<'_>, geometry: Geometry) -> u64
         }
     }
     // A large blob that cannot fit into the cache should be read in parts, even if this client
-    // wants little of it. So its whole length is claimed: if that fails, the blob is read in parts.
+    // wants little of it. A failed claim is what makes the caller switch to parts, so the whole
+    // length is claimed.
     if missing_bytes > 0 && pulls.sizes().is_longer_than_two_parts(*length) && !is_excerpt(task) {
         *length
     } else {
@@ -367,7 +369,8 @@ pub(super) struct PullHandle {
     /// Wakes the node's loop after a change of `readers` or `background_fetch_count`.
     pub(super) readers_changed: Notify,
     pub(super) next_reader_id: AtomicU64,
-    /// The awaited pieces that no peer offers, while the upstream keeps failing.
+    /// The pieces that readers wait for and no peer offers. The set is empty unless the upstream
+    /// keeps failing.
     pub(super) unavailable_pieces: Mutex<BTreeSet<PieceIndex>>,
     /// Notified periodically while nothing but its upstream's rate limit holds the pull up.
     pub(super) rate_limited: Notify,
@@ -390,7 +393,7 @@ pub(super) struct PullHandle {
     /// request to the upstream instead.
     pub(super) has_client_received_bytes: AtomicBool,
     /// The number of *background fetches*, which keep the pull running without a reader. Each is a
-    /// prefetch or a fetch without a client, from peers only (see `repair`).
+    /// prefetch, or else a fetch that has no client and so uses only peers (see `repair`).
     pub(super) background_fetch_count: AtomicUsize,
     pub(super) events: PullSender,
 }

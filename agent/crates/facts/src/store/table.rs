@@ -9,7 +9,7 @@
 //! - `Subject::Access` is a grant for the repository. In a server's scope, it says whether the
 //!   server accepts a password.
 //! - `Subject::NarrowAccess` is a *narrow* grant: for one of a hub's files, for a *class* (a group)
-//!   of them, for the repository's manifests, or for one pulled image.
+//!   of them, for the repository's manifests, or for one pulled image (a lasting grant).
 //!
 //! Grants sort before all other subjects of a scope, and several functions rely on that.
 
@@ -26,12 +26,12 @@ use crate::fact::{DEFAULT_REPOSITORY_GRANT_TTL, Fact, FactValue, Facts, Grantee,
 /// The memory that a fact takes besides its strings, which `text_bytes` counts.
 const FACT_OVERHEAD_BYTES: usize = 250;
 
-/// The limit on the `text_bytes` of one fact. A longer fact is recorded as a withdrawal, if that
-/// fits.
+/// The limit on the `text_bytes` of one fact. A longer fact is recorded as a withdrawal, which has
+/// no value. If the scope and the subject alone are too long, nothing is recorded.
 pub(super) const TEXT_BYTES_MAX: usize = 3500;
 
-/// How long a node stores a grant for an image that it does not have. By default, it stores a
-/// refusal for as long.
+/// How long a node stores a grant for an image that the node does not have. Refusals are stored
+/// for the same time, unless the operator sets `login_ttl`.
 const ABSENT_IMAGE_TTL: Duration = Duration::from_secs(90 * 24 * 3600);
 
 /// Every scope with its facts. The table is saved in this shape.
@@ -84,7 +84,8 @@ impl FactTable {
         subjects.into_iter().map(with_fact).collect()
     }
 
-    /// Merges a fact, and removes the grants that it ends. Returns whether anything has changed.
+    /// Merges a fact into the table. If it is a refusal, this also removes the grants that the
+    /// refusal ends. Returns whether anything has changed.
     pub(super) fn merge(
         &mut self,
         scope: &Scope,
@@ -100,8 +101,8 @@ impl FactTable {
         let mut merged = before.clone().unwrap_or_default();
         merged.clamp_times(now);
         merged.merge(fact);
-        // Eviction runs in another tokio task. Until it has run, new subjects are accepted up to
-        // twice the table's limit.
+        // Eviction runs in another tokio task. Until it has run, new subjects are accepted as long
+        // as the table is below twice its limit.
         let has_room = self.bytes < 2 * self.sizes.facts_bytes_max
             && text_bytes(scope, &subject, &merged) <= TEXT_BYTES_MAX;
         let is_skipped = match &before {
@@ -152,15 +153,16 @@ impl FactTable {
                 _ => return true,
             };
             // A refusal is stored for a long time, because a member that was away may bring back
-            // the grant that the refusal has ended. A password's fact in a server's scope is stored
-            // for as long, because it has the time at which the server last rejected the password.
+            // the grant that the refusal has ended. A password's fact in a server's scope counts as
+            // a refusal even while the server accepts the password, because the fact also has the
+            // time at which the server last rejected it.
             let may_record_refusal =
                 fact.value().is_none() || subject.server_password_grantee(scope).is_some();
             let lifetime = match credentials_ttl {
                 Some(credentials_ttl) => credentials_ttl,
                 // A grant for a pulled image does not expire here, but in
-                // `expire_grants_of_absent_images`. The other facts about its grantee are needed
-                // for as long as that grant exists.
+                // `expire_grants_of_absent_images`. While a grantee has such a grant, its other
+                // grants and refusals are needed too, so they do not expire either.
                 None if image_pullers.contains(&grantee) => Duration::MAX,
                 None if may_record_refusal => ABSENT_IMAGE_TTL,
                 None => DEFAULT_REPOSITORY_GRANT_TTL,
@@ -220,14 +222,15 @@ impl FactTable {
                     Some(digest) => is_on_node(&digest),
                     None => is_server_scope || (fact.last_value.is_some() && has_content_on_node),
                 };
-                let is_for_image = is_needed && (has_manifests || is_server_scope);
-                // Facts without content, such as grants and the repository's name, are few. They
-                // are evicted after the facts about content, which are of no use without them.
+                // A repository with manifests has images. Other repositories have files or models.
+                let is_needed_for_image = is_needed && (has_manifests || is_server_scope);
+                // Few facts describe no content: grants, for example, and the repository's name.
+                // The facts about content are useless without those few, and so are evicted first.
                 let is_contentless = digest.is_none() && fact.response().is_none();
-                // The fact with the lowest rank is evicted first.
+                // The fact with the lowest rank is evicted first, and `false` ranks below `true`.
                 let rank = (
                     is_needed,
-                    is_for_image,
+                    is_needed_for_image,
                     largest_first,
                     is_contentless,
                     fact.changed_at(),
@@ -246,8 +249,8 @@ impl FactTable {
             }
             let changed_at = |subject: &Subject| self.get(&scope, subject).map(Fact::changed_at);
             // A tag has two facts: one for clients that accept an index, and one for the other
-            // clients (see `crate::tag`). If the tag's other fact is older than the evicted one, it
-            // is evicted too, because it would otherwise be in force again.
+            // clients (see `crate::tag`). If the newer fact is evicted, the older one goes too.
+            // Otherwise the tag would resolve to the older fact's outdated digest again.
             if let Some(other_tag) = subject.same_tag_for_other_clients()
                 && changed_at(&other_tag) < changed_at(&subject)
             {
@@ -259,8 +262,8 @@ impl FactTable {
 
     /// Ends the grants of a rejected password in every repository of `server` from which it has
     /// pulled an image. A password has a different [`Grantee`] in each repository, and `password`
-    /// is the one in the server's scope. Only the value of a grant for an image links a
-    /// repository's grantee to `password`.
+    /// is the one in the server's scope. The only link between them is a grant for an image: it is
+    /// stored under the repository's grantee, and has `password` as its value.
     fn end_grants_of_password(
         &mut self,
         server: &Scope,
@@ -288,7 +291,8 @@ impl FactTable {
     }
 
     /// Removes those of the grantee's narrow grants that were last confirmed at or before
-    /// `withdrawn_at`, the time of a refusal.
+    /// `withdrawn_at`, the time of the grantee's last refusal. Without a refusal, that is the
+    /// default time, which precedes every grant.
     fn end_narrow_grants(&mut self, scope: &Scope, grantee: Grantee, withdrawn_at: WallTime) {
         let first = Subject::NarrowAccess(grantee, String::new());
         let grants = self.scopes.get(scope).map(|facts| facts.range(first..));
@@ -304,12 +308,13 @@ impl FactTable {
     }
 
     /// Evicts one grant or refusal if a repository has reached its limit on them. Grants for images
-    /// neither count nor are chosen. The oldest goes from the first of these groups that has any:
+    /// neither count towards the limit nor are chosen. The evicted fact is the oldest in the first
+    /// of these groups that is not empty:
     ///
     /// 1. refusals of clients that never had a grant;
     /// 2. grants to tokens, and grants for a single file or for manifests only;
-    /// 3. grants to credentials that are not in group 4. These prove little, because a hub shows
-    ///    the model card of a gated model to any credentials;
+    /// 3. grants to credentials that are not in group 4. Anyone can cause such a grant, because a
+    ///    hub shows any user the model card (the README), even of a model with restricted access;
     /// 4. grants to credentials that have pulled an image, or have a grant for a class of files;
     /// 5. the grants and refusals of anonymous clients for the whole repository.
     fn make_room_for_grant(&mut self, scope: &Scope) {
@@ -420,6 +425,12 @@ mod tests {
     const GRANTS_MAX: usize = Sizes::DEFAULT.grants_per_repository_max;
 
     const DAY: Duration = Duration::from_secs(24 * 3600);
+    const NO_CREDENTIALS_TTL: Option<Duration> = None;
+
+    /// An `is_in_use` for `evict`.
+    fn none_in_use(_: &Scope, _: &Subject) -> bool {
+        false
+    }
 
     fn at(seconds: u64) -> WallTime {
         WallTime::default().plus(Duration::from_secs(seconds))
@@ -516,7 +527,7 @@ mod tests {
         }
         // The last fact that was accepted may exceed twice the limit by its own size.
         assert!(table.is_full() && table.bytes < 2 * BYTES_MAX + 4000);
-        table.evict(|digest| *digest == Digest::Sha256(hash(0)), |_, _| false);
+        table.evict(|digest| *digest == Digest::Sha256(hash(0)), none_in_use);
         assert!(!table.is_full());
         assert!(
             needed
@@ -535,8 +546,8 @@ mod tests {
         ] {
             put(&mut table, "a", subject, granted_at(1));
         }
-        assert!(!table.expire_grants(None, at(0).plus(DAY)));
-        assert!(table.expire_grants(None, at(1).plus(DAY)));
+        assert!(!table.expire_grants(NO_CREDENTIALS_TTL, at(0).plus(DAY)));
+        assert!(table.expire_grants(NO_CREDENTIALS_TTL, at(1).plus(DAY)));
         assert_eq!(table.scopes()[&scope("a")].len(), 2);
     }
 
@@ -558,7 +569,7 @@ mod tests {
         pull(&mut table, "b", 1);
         let later = at(1).plus(365 * DAY);
         table.expire_grants_of_absent_images(|digest| *digest == Digest::Sha256(hash(0)), later);
-        table.expire_grants(None, later);
+        table.expire_grants(NO_CREDENTIALS_TTL, later);
         let left: Vec<_> = table.scopes().values().flat_map(BTreeMap::keys).collect();
         assert_eq!(left, [&access(0), &image_on_node_grant]);
         table.expire_grants(Some(7 * DAY), later);
@@ -583,7 +594,8 @@ mod tests {
     fn a_flood_of_needed_facts_in_one_repository_displaces_no_image_of_another() {
         let digest = Digest::Sha256(hash(0));
         let blob_at = |seconds| Fact::confirmed(FactValue::Blob(digest, 1), at(seconds));
-        // `first_subject` decides whether the flooded repository has images.
+        // Repository `b` is flooded. It counts as a repository of images only if `first_subject` is
+        // a manifest.
         for (flood_subject, first_subject) in [
             (Subject::File as fn(_) -> _, Subject::Witness),
             (Subject::Tag, Subject::Manifest(digest)),
@@ -597,7 +609,8 @@ mod tests {
                 put(&mut table, "b", subject, blob_at(2));
             }
             assert!(table.is_full());
-            table.evict(|_| true, |_, _| false);
+            let is_on_node = |_: &Digest| true;
+            table.evict(is_on_node, none_in_use);
             assert!(!table.is_full());
             assert_eq!(table.scopes()[&scope("a")].len(), 3);
         }
@@ -622,7 +635,7 @@ mod tests {
             );
             put(&mut table, "a", older, resolves_to(1));
             table.sizes.facts_bytes_max = table.bytes - 1;
-            table.evict(|candidate| *candidate == digest(1), |_, _| false);
+            table.evict(|candidate| *candidate == digest(1), none_in_use);
             assert!(table.scopes().is_empty());
         }
     }
@@ -639,7 +652,8 @@ mod tests {
             );
         }
         table.sizes.facts_bytes_max = table.bytes / 2;
-        table.evict(|_| false, |_, subject| *subject == access(0));
+        let is_on_node = |_: &Digest| false;
+        table.evict(is_on_node, |_, subject| *subject == access(0));
         assert!(table.get(&scope("a"), &access(0)).is_some());
         assert!(table.get(&scope("a"), &access(1)).is_none());
     }

@@ -1,6 +1,6 @@
 //! Caches the hub's description of a file at a commit, per client. The description is what the
-//! hub's response to a HEAD says about the file. If its `is_granted` is true, it is also the
-//! client's grant, so a GET after a HEAD needs no second check with the hub.
+//! hub's response to a HEAD says about the file. If `HubFile::is_granted` is true, the description
+//! is also the client's grant, so a GET after a HEAD needs no second check with the hub.
 //!
 //! This module also limits the background work that prepares commits for an outage.
 
@@ -58,7 +58,8 @@ impl HubGrants {
     }
 
     /// Returns the description of the file at `url` that is cached for the credentials of
-    /// `request`, unless it has expired. Each cached description has a URL that names a commit.
+    /// `request`, unless it has expired. A `url` with a branch or a tag finds nothing, because
+    /// descriptions are cached only under URLs that name a commit.
     pub(super) fn get(&self, url: &Uri, request: &UpstreamRequest) -> Option<HubFile> {
         let key = (url.clone(), request.credential_hash());
         let mut grants = lock(&self.files);
@@ -109,8 +110,8 @@ impl HubGrants {
         );
         if !self.prepared.contains(&key) {
             let prepared = self.prepared.clone();
-            // The key is recorded inside the background task. If `preparations` is full, it drops
-            // the task, and the commit must not count as prepared.
+            // The key is recorded only once the background task runs. `spawn` drops the task if
+            // `PREPARATIONS_MAX` are running, and the commit must then not count as prepared.
             self.preparations.spawn(async move {
                 if prepared.insert_if_absent(key) {
                     preparation.run().await;

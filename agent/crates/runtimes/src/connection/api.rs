@@ -32,8 +32,8 @@ const DOCKER_PID_FILE: &str = "/run/docker.pid";
 /// A longer response from docker is an error. Its responses during the test have a few KiB.
 const DOCKER_RESPONSE_BYTES_MAX: usize = 1 << 20;
 
-/// A dummy token for the test's pull. Given a token, docker signs in nowhere, and so sends no
-/// registry a wrong password. See `RegistryToken` in
+/// A dummy token for the test's pull. docker sends a given token as it is, instead of signing in.
+/// So the test never sends a wrong password to a registry. See `RegistryToken` in
 /// <https://github.com/moby/moby/blob/v20.10.24/distribution/registry.go>
 const DOCKER_CREDENTIALS: &str = r#"{"registrytoken":"none"}"#;
 
@@ -56,8 +56,8 @@ impl fmt::Display for CriOff {
 #[derive(Clone, Debug)]
 pub(super) struct RuntimeApi {
     runtime: Runtime,
-    /// The runtime's socket, or podman's program. `None` if it does not exist, or if `find` rules
-    /// out its use.
+    /// The runtime's socket, or podman's program. `None` if it does not exist. Also `None` for a
+    /// stopped docker, and for podman unless this process's `/` is the host's (see `find`).
     path: Option<PathBuf>,
 }
 
