@@ -20,6 +20,16 @@ const ENTRIES_PATH_MARKER: &str = "/.darter/entries/";
 /// What the mount point of every volume of a pod contains.
 const POD_VOLUME_PATH_MARKER: &str = "/volumes/kubernetes.io~";
 
+/// The names of programs that run as process 1 of a container, and start its main program. The
+/// first two are what `--init` adds in docker and in podman.
+const CONTAINER_INITS: [&str; 5] = [
+    "docker-init",
+    "podman-init",
+    "catatonit",
+    "tini",
+    "dumb-init",
+];
+
 /// The place where the agent looks for mounts: the file that the setting `cache.mount_table` names,
 /// or with `None` the tables of all processes that the agent can see.
 pub(super) struct MountTableSource(pub(super) Option<PathBuf>);
@@ -70,12 +80,10 @@ impl Mounts {
     fn of_visible_processes() -> Self {
         let in_proc = fs::read_dir("/proc").into_iter().flatten().flatten();
         let tables = in_proc.filter_map(|entry| read_table(&entry.path().join("mountinfo")));
-        // The agent sees all processes of the host only if it can read the name of process 1, and
-        // that name differs from its own. In a container of darter's image, process 1 is the agent
-        // itself. A container with an init process, as from `docker run --init`, is mistaken for
-        // the host. Under systemd's `ProtectProc`, process 1 is hidden.
-        let sees_host = fs::read("/proc/1/comm").is_ok_and(|init_name| {
-            fs::read("/proc/self/comm").is_ok_and(|agent_name| agent_name != init_name)
+        // Under systemd's `ProtectProc`, process 1 is hidden like all processes of other users.
+        let sees_host = fs::read_to_string("/proc/1/comm").is_ok_and(|init_name| {
+            fs::read_to_string("/proc/self/comm")
+                .is_ok_and(|agent_name| is_init_of_host(&init_name, &agent_name))
         });
         Self {
             revisions: tables.flat_map(|table| mounted_revisions(&table)).collect(),
@@ -86,6 +94,12 @@ impl Mounts {
             },
         }
     }
+}
+
+/// Returns whether process 1 is the host's init system, judging by its name. In a container, which
+/// hides the host's processes, process 1 is the agent itself or one of [`CONTAINER_INITS`].
+fn is_init_of_host(init_name: &str, agent_name: &str) -> bool {
+    init_name != agent_name && !CONTAINER_INITS.contains(&init_name.trim_end())
 }
 
 /// Reads a mount table twice, and returns both copies joined. One copy could lack a line: the
@@ -124,6 +138,13 @@ mod tests {
 ";
         let expected = ["aa", "bb"].map(str::to_owned);
         assert_eq!(mounted_revisions(table), expected.into());
+    }
+
+    #[test]
+    fn an_agent_in_a_container_does_not_assume_that_it_sees_the_hosts_mounts() {
+        assert!(is_init_of_host("systemd\n", "darter\n"));
+        assert!(!is_init_of_host("darter\n", "darter\n"));
+        assert!(!is_init_of_host("docker-init\n", "darter\n"));
     }
 
     #[test]
