@@ -111,8 +111,8 @@ impl PartialFile {
         }
         let first = sibling_path(target.path(), 1, "part");
         let source = io::Error::other(format!(
-            "{} and {} more names for the partial file are taken by running calls or by files that \
-             are not yours: write to another directory, or have them removed",
+            "{} and {} more names for the partial file are taken by running downloads or by files \
+             that are not yours: write to another directory, or have them removed",
             first.display(),
             SLOTS_MAX - 1
         ));
@@ -231,7 +231,9 @@ impl PartialFile {
         let space =
             rustix::fs::fstatvfs(&self.file).map_err(|error| self.write_error(error.into()))?;
         let free_bytes = space.f_bavail.saturating_mul(space.f_frsize);
-        if wanted_bytes <= free_bytes {
+        // A FUSE file system without `statfs` reports no blocks at all, however much it can store.
+        let is_size_known = space.f_blocks > 0;
+        if wanted_bytes <= free_bytes || !is_size_known {
             return Ok(());
         }
         Err(OutputError::NoSpace {
