@@ -314,7 +314,8 @@ async fn secrets_come_from_files_and_variables() {
     for (line, code, says) in [
         ("-H @missing", 2, "cannot be read"),
         ("--header-env MISSING", 2, "no such variable"),
-        ("--netrc-file missing", 1, "missing cannot be read"),
+        ("--netrc-file ./missing", 1, "missing cannot be read"),
+        ("--netrc-file user:password", 1, "not shown"),
     ] {
         let line = format!("get {} --agent none {line}", origin.url("/f"));
         let refused = run(folder.path(), "darter", &line).await;

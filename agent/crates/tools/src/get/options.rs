@@ -396,7 +396,7 @@ impl GetOptions {
             None => return Ok(None),
         };
         let text = fs::read_to_string(&file)
-            .with_context(|| format!("{} cannot be read", file.display()))?;
+            .with_context(|| format!("{} cannot be read", darter_config::shown_path(&file)))?;
         let credentials = netrc::find(
             &text,
             source.url.host_str().unwrap_or_default(),
