@@ -115,7 +115,7 @@ async fn a_full_cache_is_reported() {
     );
     assert!(line(&stage, "secret").await.starts_with("[-]secret none"));
     stage.pull_all().await;
-    let warning = "no image is kept longer than it is pulled";
+    let warning = "images are evicted right after their pull";
     wait::until(warning, async || log(stage.agent(0)).contains(warning)).await;
     let told = log(stage.agent(0));
     assert_eq!(told.matches(warning).count(), 1, "{told}");

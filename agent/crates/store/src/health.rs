@@ -71,8 +71,8 @@ impl Store {
         let pressure_fault = free_under_pressure.map(|free| {
             let path = self.context.directory.path().display();
             format!(
-                "no image is kept longer than it is pulled: {} are free on the disk of {path}, and \
-                 cache.min_free leaves {} to others: free some space there, or lower \
+                "images are evicted right after their pull: {} are free on the disk of {path}, and \
+                 cache.min_free reserves {} for other programs: free some space there, or lower \
                  cache.min_free",
                 ByteSize(free),
                 ByteSize(min_free_bytes)
