@@ -76,8 +76,8 @@ pub enum OpeningFrame {
         /// The turn, from [`TurnReply::Turn`].
         ticket: u64,
         /// `None` asks for no [`VerificationShortcuts`]. `Some(false)` asks for vouchers only, and
-        /// `Some(true)` for midstates too. The turn must [allow
-        /// it](crate::upload::TurnTicket::allows_verification_shortcuts).
+        /// `Some(true)` for midstates too. Both need a turn that allows shortcuts (see
+        /// [`crate::upload::TurnTicket`]).
         midstates: Added<bool>,
     },
     /// Asks whether the responder has pieces of a task. The response is [`SearchFrame`]s, ending in

@@ -41,7 +41,8 @@ pub trait BlobProvider: Send + Sync {
     fn store_in_background(self: Arc<Self>, task: TaskId, bytes: Bytes);
 
     /// Fails if a client that resumes a download with `range` may have got wrong bytes before.
-    /// `length` is that of the whole task. See [`pull::check_resumption`].
+    /// `length` is that of the whole task. `intent` has what the request's headers show, such as
+    /// whether the client is resuming at all. See [`pull::check_resumption`].
     async fn check_resumption(
         &self,
         task: TaskId,

@@ -3,10 +3,10 @@
 //! The reference registry (distribution 3.0.0) serves blobs with Go's `http.ServeContent`:
 //! <https://github.com/distribution/distribution/blob/v3.0.0/registry/storage/blobserver.go>
 //!
-//! This module follows that function where RFC 9110 leaves a choice. A malformed header gets a 416.
-//! An empty list selects the whole blob, as do ranges that add up to more than the blob's length.
-//! An empty suffix range on its own (`bytes=-0`) is *left to the registry*: the agent forwards the
-//! request. In a list, such a range is ignored.
+//! This module follows that function, so that clients get the same responses as from a registry. A
+//! malformed header gets a 416. An empty list selects the whole blob, as do ranges that add up to
+//! more than the blob's length. An empty suffix range on its own (`bytes=-0`) is *left to the
+//! registry*: the agent forwards the request. In a list, such a range is ignored.
 
 use std::ops::Range;
 
@@ -257,7 +257,7 @@ mod tests {
         assert_eq!(
             ranges("bytes=0-999,500-"),
             Some(Vec::new()),
-            "they overlap: the whole is less"
+            "ranges that add up to more than the blob select the whole blob"
         );
         assert_eq!(ranges("bytes=1500-,2000-"), None);
         let whole_range = RangeSpec::From(0, None);

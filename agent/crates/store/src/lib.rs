@@ -1,4 +1,4 @@
-//! The on-disk cache of complete and partial blobs, keyed by digest.
+//! The on-disk cache of complete and partial blobs, keyed by task.
 //!
 //! This crate is internal: its items may change in any release.
 //!
@@ -20,8 +20,8 @@
 //! - `digest` advances the digest of the whole blob as its pieces arrive. `midstates` has the
 //!   states of SHA-256 with which the digest skips pieces that are hashed already, and
 //!   `midstate_slots` saves those states.
-//! - `publish` moves a blob that matches its digest from `partial/` to `blobs/`, and discards the
-//!   files of one that does not. Such a wrong blob is called *poisoned*.
+//! - `publish` moves a complete blob from `partial/` to `blobs/`. If the blob does not match its
+//!   digest, its files are discarded instead. Such a wrong blob is called *poisoned*.
 //! - `guarantees` records which member has vouched for a piece.
 //! - `recover` restores the state at startup from the files that `listing` finds.
 //! - `evict` frees space, `health` monitors the disk, and `scrub` rechecks stored pieces.
@@ -42,7 +42,7 @@
 //!   them, and never from a blob that is known to be poisoned.
 //! - A record enters the journal only after the `write` call for its piece has succeeded. A piece
 //!   becomes readable once it is written, or once it is in the write buffer.
-//! - A blob is under `blobs/` only if it matched its digest.
+//! - A blob is under `blobs/` only if it is complete, and has matched its digest if it has one.
 //! - A blob is not evicted while a caller holds an `Arc` of it.
 //!
 //! Callers verify signatures, handle the network, and authorize clients.
@@ -409,7 +409,8 @@ impl Store {
     }
 
     /// Returns the limits and the free bytes for the current disk, which may have been mounted or
-    /// resized since startup. A disk that reports no size counts as unlimited and empty.
+    /// resized since startup. If the size of the disk cannot be read, the disk counts as unlimited
+    /// and empty.
     fn limits_and_free_bytes(&self) -> (CacheLimits, u64) {
         let (total_bytes, free_bytes) = self
             .context

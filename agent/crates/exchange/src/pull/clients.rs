@@ -20,9 +20,9 @@ use darter_tracker::UpstreamKey;
 use darter_upstream::claims;
 use darter_upstream::{CredentialHash, FileVersion, UpstreamRequest};
 
-/// The limit on the clients whose URL and headers are kept. A further client replaces one that has
-/// failed, or else one with its own URL and user, or else the newest client with the most common
-/// URL.
+/// The limit on the clients whose URL and headers are kept. At the limit, a new client replaces a
+/// client whose request has failed. If there is none, it replaces a client with the same URL and
+/// user as itself, or else the newest client with the most common URL.
 const CLIENTS_MAX: usize = 16;
 
 /// If credentials expire within this time, the next request may be the last that succeeds, and

@@ -16,9 +16,9 @@ use tokio::time::Instant;
 use super::principal::{IdentityProof, OutageIdentity, Principal};
 use super::query::Repository;
 
-/// The limit on the entries of `IssuedTokens`. A token usually has two entries: one for the
-/// repository that it was requested for, and one for all other repositories. The least recently
-/// used entry is evicted, and its token then counts as one that was not fetched through the agent.
+/// The limit on the entries of `IssuedTokens`. A token has one entry for each repository that it
+/// was requested for, and one more that covers all other repositories. The least recently used
+/// entry is evicted, and its token then counts as one that was not fetched through the agent.
 const ENTRIES_MAX: usize = 16384;
 
 /// How long a token still identifies its client after the token's expiry. Clients refresh a token
@@ -94,8 +94,9 @@ impl IssuedTokens {
         };
         Principal {
             // In a repository for which the token was not requested, the token is an identity of
-            // its own, even if it claims to be anonymous. The 0 is a Unix time of expiry, which
-            // gives its grants the shortest lifetime (see `OutageGrants::record_grant`).
+            // its own. That holds even if its JWT payload says that it was issued to an anonymous
+            // client. The 0 is a Unix time of expiry, which gives its grants the shortest lifetime
+            // (see `OutageGrants::record_grant`).
             identity: match for_this_repository {
                 Some(_) => token.identity,
                 None => OutageIdentity::UntracedToken(principal.credential, 0),

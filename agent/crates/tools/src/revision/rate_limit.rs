@@ -13,11 +13,11 @@ const MARGIN: Duration = Duration::from_secs(1);
 
 /// An error that may be a rate limit.
 pub trait RateLimited {
-    /// Returns the time until the limit ends, if this is a 429 that states that time.
+    /// Returns the time until the limit ends, if this is a 429 that states that time. A longer time
+    /// than five minutes is reported as five minutes.
     fn reset(&self) -> Option<Duration>;
 
-    /// Returns the pause after which the request can succeed, if this is a 429 that names the end
-    /// of its limit.
+    /// Returns the pause before a retry, if this is a 429 that states when its limit ends.
     fn pause(&self) -> Option<Duration> {
         self.reset().map(|until_reset| until_reset + MARGIN)
     }
