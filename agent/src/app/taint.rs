@@ -1,5 +1,5 @@
 //! Admits pods to this Kubernetes node once the agent is ready, so that their images are pulled
-//! through it.
+//! through the agent.
 
 use std::future::Future;
 

@@ -11,7 +11,7 @@ const REMOTE_TARGETS: [IpAddr; 2] = [
     IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1)),
 ];
 
-/// Any port except 0 would work.
+/// The port to which the UDP socket is connected. Any port except 0 would work.
 const DISCARD_PORT: u16 = 9;
 
 /// Returns the source address for `destination`, or `None` without a route. For a local address,
@@ -32,10 +32,10 @@ pub fn source_address(destination: IpAddr) -> Option<IpAddr> {
 
 /// Returns the source address for `target`, if other hosts can reply to that address.
 ///
-/// If `target` is a local address, it may be one that does not stay with this host or is not unique
-/// to it, such as a floating IP or the address of a Kubernetes Service. The routes to the addresses
-/// adjacent to `target` are then used instead, because those routes have the host's own address as
-/// their source.
+/// If `target` is a local address, the kernel gives `target` itself as the source. But `target` may
+/// be a floating IP, which can move to another host, or the address of a Kubernetes Service, which
+/// other hosts have too. So the source address for an address adjacent to `target` is used instead,
+/// which is this host's own.
 #[must_use]
 pub fn routable_source_address(target: IpAddr) -> Option<IpAddr> {
     let source = source_address(target)?;
@@ -51,7 +51,7 @@ pub fn routable_source_address(target: IpAddr) -> Option<IpAddr> {
     is_routable(source).then_some(source)
 }
 
-/// Returns whether other hosts can use a local address to reach this host.
+/// Returns whether other hosts can use the local address `ip` to reach this host.
 #[must_use]
 pub fn is_routable(ip: IpAddr) -> bool {
     let link_local = matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local());
@@ -83,7 +83,7 @@ fn addresses_on_attached_networks() -> Vec<IpAddr> {
     let v6_addresses = std::fs::read_to_string("/proc/net/if_inet6").unwrap_or_default();
     v4_routes
         .lines()
-        .filter_map(parse_network_v4)
+        .filter_map(parse_first_host_of_route_v4)
         .map(IpAddr::V4)
         .chain(
             v6_addresses
@@ -96,7 +96,7 @@ fn addresses_on_attached_networks() -> Vec<IpAddr> {
 
 /// Parses a line of the kernel's routing table (see proc(5)) and returns its network's first
 /// host address.
-fn parse_network_v4(line: &str) -> Option<Ipv4Addr> {
+fn parse_first_host_of_route_v4(line: &str) -> Option<Ipv4Addr> {
     let destination = u32::from_str_radix(line.split_whitespace().nth(1)?, 16).ok()?;
     // The kernel prints the network-order bytes as a native integer.
     let destination = u32::from_be_bytes(destination.to_ne_bytes());
@@ -111,8 +111,8 @@ fn parse_address_v6(line: &str) -> Option<Ipv6Addr> {
         .map(Ipv6Addr::from)
 }
 
-/// Returns the two addresses that differ from `ip` in one of its two lowest bits. At least one is
-/// neither the network nor the broadcast address.
+/// Returns the two addresses that differ from `ip` in one of its two lowest bits. At least one of
+/// them is neither the network address nor the broadcast address of `ip`'s subnet.
 fn adjacent_addresses(ip: IpAddr) -> [IpAddr; 2] {
     [1, 2].map(|bit_mask| match ip {
         IpAddr::V4(ip) => Ipv4Addr::from(u32::from(ip) ^ bit_mask).into(),
@@ -133,14 +133,14 @@ mod tests {
     }
 
     #[test]
-    fn one_adjacent_address_is_a_host_address() {
-        for last in [1, 2, 253, 254] {
-            let adjacent = adjacent_addresses([10, 0, 0, last].into());
+    fn one_adjacent_address_is_neither_the_network_nor_the_broadcast_address() {
+        for last_octet in [1, 2, 253, 254] {
+            let adjacent = adjacent_addresses([10, 0, 0, last_octet].into());
             assert!(
                 adjacent
                     .iter()
                     .any(|ip| ![IpAddr::from([10, 0, 0, 0]), [10, 0, 0, 255].into()].contains(ip)),
-                "{last}"
+                "{last_octet}"
             );
         }
     }
@@ -151,9 +151,18 @@ mod tests {
             "eth0\t{:08X}\t00000000\t0001",
             u32::from_ne_bytes([10, 77, 3, 0])
         );
-        assert_eq!(parse_network_v4(&route), Some(Ipv4Addr::new(10, 77, 3, 1)));
-        assert_eq!(parse_network_v4("Iface\tDestination\tGateway"), None);
-        assert_eq!(parse_network_v4("eth0\t00000000\t0102000A\t0003"), None);
+        assert_eq!(
+            parse_first_host_of_route_v4(&route),
+            Some(Ipv4Addr::new(10, 77, 3, 1))
+        );
+        assert_eq!(
+            parse_first_host_of_route_v4("Iface\tDestination\tGateway"),
+            None
+        );
+        assert_eq!(
+            parse_first_host_of_route_v4("eth0\t00000000\t0102000A\t0003"),
+            None
+        );
         assert_eq!(
             parse_address_v6("fd000000000000000000000000000002 02 40 00 80 eth0"),
             Some("fd00::2".parse().unwrap_or(Ipv6Addr::UNSPECIFIED))

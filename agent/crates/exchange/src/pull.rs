@@ -12,23 +12,24 @@
 //!    `parts` or its `excerpt`. `forms` gathers what the plan needs to know.
 //! 2. `range_reader` reads the range and tracks its position. After an interruption it continues
 //!    where `plan::continuation` says: in another form, at the `successor` after a hot restart, or
-//!    `uncached` from the upstream. `remainder` checks that the rest fits the bytes before it.
+//!    `uncached` from the upstream. When the supplier changes, `remainder` checks that the rest
+//!    belongs to the same content as the bytes that the client already has.
 //! 3. `open` finds one task in the cache or joins its pull, and `pull_reader` streams it.
 //!
 //! `read` has the entry points, and adds the checks that span a whole range. `withhold` holds back
-//! the end of a download until its check has passed. `file_digest` checks a file that is shared in
-//! parts, `audit` checks an excerpt, and `refresh` fetches a range again for
-//! `Cache-Control: no-cache`. `segments` reads files of unknown length. `task_read` describes a
+//! the end of a download until such a check has passed. `file_digest` checks a file that is shared
+//! in parts against its digest, and `audit` does so for an excerpt. `refresh` fetches a range again
+//! for `Cache-Control: no-cache`. `segments` reads files of unknown length. `task_read` describes a
 //! read of one task, so that a successor can continue it.
 //!
 //! **A pull** is found or started by `running`:
 //!
 //! - [`task`] has the pull's streams and tokio tasks. The node's loop makes the decisions.
 //! - `peer_jobs` fetches from peers, and `run` from the upstream. `scattered` fetches many ranges
-//!   with one request, and `range_limits` remembers how many of them an upstream accepts.
+//!   with one request, and `range_limits` remembers how many ranges an upstream accepts in one.
 //!   `arriving` streams the upstream's bytes to readers before their piece is stored.
-//! - `clients` chooses the URL and headers to fetch with, and `piece_ranges` converts between byte
-//!   ranges and pieces.
+//! - `clients` chooses the client whose URL and credentials the pull fetches with. `piece_ranges`
+//!   converts between byte ranges and pieces.
 //! - `account` counts a pull's bytes, `ended` logs and traces the totals, and `error` lists the
 //!   reasons for a failure.
 //! - `waits` lists what a pull can spend its time waiting for.
@@ -49,7 +50,7 @@
 //! - `register` registers stored blobs with their homes when no pull does so.
 //!
 //! The crate `proxy` serves clients over HTTP, `store` has the disk storage, and `upstream` sends
-//! the requests to upstreams. This crate's module `peer` sends those to peers.
+//! the requests to upstreams. This crate's module `peer` sends the requests to peers.
 
 pub mod repair;
 pub mod task;

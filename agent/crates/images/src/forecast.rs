@@ -49,7 +49,7 @@ pub struct PullRoute {
     /// Whether this node has a credential provider for the repository. A new node is assumed to
     /// have the same.
     pub has_node_identity: bool,
-    /// The grantees under which the repository's facts know the node identity.
+    /// The grantees that stand for the node identity in the repository's facts.
     pub node_identity_grantees: Vec<Grantee>,
 }
 
@@ -81,8 +81,8 @@ pub struct OutageForecast {
     pub by_name: Audience,
     /// Who gets this image by its digest.
     pub by_digest: Audience,
-    /// The platforms that nodes have, but that fewer clients get than `by_digest` says. That field
-    /// and `by_name` describe the platform that the most clients get.
+    /// The platforms to which `by_digest` does not apply: nodes have them, but fewer clients would
+    /// get them. `by_digest` and `by_name` describe the platform that the most clients get.
     pub except_platforms: Vec<String>,
     /// Why this image is not available offline under its name.
     pub gap: Option<OfflineGap>,
@@ -99,18 +99,19 @@ pub(crate) struct LocatedImage {
     pub(crate) root: Digest,
     /// The manifests below an index, with their platforms.
     pub(crate) platforms: BTreeMap<Digest, String>,
-    /// Whether a node lists the image among its own images (see `inventory`). All the image's blobs
-    /// are then stored under the tasks that the clients of trusted registries read.
+    /// Whether a node lists the image among its own images (see `inventory`). That node then has
+    /// all the image's blobs, in the tasks that are named by a blob's digest alone. Only the
+    /// clients of trusted registries read those tasks.
     pub(crate) is_in_inventory: bool,
     /// The manifests whose blobs the nodes have between them, each with the repository whose
     /// clients could read those blobs.
     pub(crate) complete_manifests: BTreeSet<(Scope, Digest)>,
     /// Whether a member has not said which blobs it has, and so may have one that seems missing.
     pub(crate) lacks_member_replies: bool,
-    /// Whether the image's repository is `shared`, and the module `search` finds the image on a
-    /// node by its digest. The init container of the agent's pod saves a list of containerd's
-    /// images (see `listed`), and `search` leaves out the images that are known only from that
-    /// list.
+    /// Whether the image's repository is `shared`, and a node serves the image to others, so that
+    /// the module `search` finds it by its digest. A node does not serve an image that it knows
+    /// only from the list of containerd's images which its pod's init container has saved (see
+    /// `listed`).
     pub(crate) is_shared_by_digest: bool,
     /// The digest of the image that the module `search` finds under `name`, if the repository is
     /// `shared`.
@@ -192,8 +193,9 @@ impl<'a> Forecaster<'a> {
         FactFilter::new(&words)
     }
 
-    /// Returns the forecast for the route on which the most clients would get the image. The new
-    /// node is assumed to use the same route as the nodes that have pulled it.
+    /// Returns the forecast for the route on which the most clients would get the image. That is
+    /// taken to be the route on which nodes have pulled the image, and a new node is assumed to use
+    /// it too.
     pub(crate) fn forecast(&self, facts: &FactStore, image: &LocatedImage) -> OutageForecast {
         let is_shared = self
             .repositories
@@ -207,8 +209,8 @@ impl<'a> Forecaster<'a> {
         });
         let forecasts =
             pulls.map(|pull| (pull.forecast(), pull.fact(Subject::Manifest(image.root))));
-        // Among equally good routes, the one whose server has last responded about the image gives
-        // the most useful `gap`. `rev` makes the first route win any remaining tie.
+        // Among equally good routes, the one whose server has most recently confirmed or withdrawn
+        // the image gives the most useful `gap`. `rev` makes the first route win any remaining tie.
         let best = forecasts.rev().max_by_key(|(forecast, root_fact)| {
             (forecast.by_name, forecast.by_digest, root_fact.changed_at())
         });
@@ -230,12 +232,13 @@ impl<'a> Forecaster<'a> {
     }
 }
 
-/// A pull of one image on one route.
+/// A hypothetical pull of one image on one route, by a new node during an outage.
 struct OutagePull<'a> {
     facts: &'a FactStore,
     route: &'a PullRoute,
     image: &'a LocatedImage,
-    /// Whether the repository is `shared`, so that the nodes' images are served without any fact.
+    /// Whether the repository is `shared`, and the route is trusted and does not bypass the swarm.
+    /// The nodes' images are then served without any fact.
     is_shared: bool,
 }
 
@@ -275,7 +278,8 @@ impl OutagePull<'_> {
         }
     }
 
-    /// Makes the forecast uncertain if a member of an earlier release may have the missing fact.
+    /// Makes the forecast uncertain if a fact is missing, and the image is on a member that may
+    /// have that fact but whose release cannot send it.
     fn uncertain_if_on_old_release(&self, availability: Availability) -> Availability {
         match availability {
             // These two gaps mean that a fact is missing: one about the content, or a grant.
@@ -316,8 +320,9 @@ impl OutagePull<'_> {
         }
         let granted = match self.granted_clients(digest) {
             Ok(granted) => granted,
-            // The agent asks only trusted registries to confirm the images that containerd already
-            // has.
+            // The agent itself asks a registry to confirm the images that containerd already has
+            // (see `confirm`), but only a trusted registry. So the lack of trust is reported as the
+            // reason why this image is unconfirmed.
             Err(NotServed::Unconfirmed) if !self.route.is_trusted => {
                 return Err(OfflineGap::UntrustedRegistry);
             }
@@ -387,10 +392,11 @@ impl OutagePull<'_> {
 
     /// Returns the request of a client that has the credentials of all these `grantees`.
     ///
-    /// One set of credentials has a grantee under each of the cluster's secrets. The forecast has
-    /// no passwords, so it cannot tell which grantees belong together, and judges each alone. Nor
-    /// can it look up whether the registry has rejected a password. The fact store makes up for
-    /// that: it withdraws the grants of a password that is rejected.
+    /// One set of credentials has one grantee for the cluster's present secret, and one for each
+    /// former secret. The forecast has no passwords, so it cannot tell which grantees belong
+    /// together, and judges each alone. Nor can it look up whether the registry has rejected a
+    /// password. That does no harm, because the fact store withdraws the grants of a rejected
+    /// password.
     fn access_request(&self, manifest: Digest, grantees: Vec<Grantee>) -> AccessRequest {
         let credentials_of = |in_repository| Credentials {
             names: vec![CredentialName {
@@ -425,7 +431,12 @@ fn resolve_tag_for_runtime(
 ) -> Result<Digest, OfflineGap> {
     let for_index_clients = facts.get(scope, &Subject::Tag(tag.to_owned()));
     let for_no_index_clients = facts.get(scope, &Subject::TagForNoIndexClients(tag.to_owned()));
-    let (manifest, _) = resolve_tag(&for_index_clients, &for_no_index_clients, |_type| true)?;
+    let accepts_every_index = |_manifest_type| true;
+    let (manifest, _) = resolve_tag(
+        &for_index_clients,
+        &for_no_index_clients,
+        accepts_every_index,
+    )?;
     Ok(manifest.digest)
 }
 
@@ -486,12 +497,14 @@ mod tests {
             at(2),
         );
         confirm(index, ManifestType::OciIndex, 1);
+        // No platform's manifest is confirmed yet. A member of an old release may have such a fact.
         let on_current_release = false;
         let on_old_release = true;
         assert_eq!(forecast(on_current_release).by_digest, Audience::Nobody);
         assert_eq!(forecast(on_old_release).by_digest, Audience::Unknown);
         confirm(amd64, ManifestType::OciImage, 2);
-        // This manifest becomes known only after the grant of second 2.
+        // This manifest becomes known at second 3. The anonymous grant of second 2 covers only what
+        // was known by then.
         confirm(arm64, ManifestType::OciImage, 3);
         let forecast = forecast(on_current_release);
         assert_eq!(forecast.by_digest, Audience::Anybody);
@@ -499,7 +512,7 @@ mod tests {
         assert_eq!(
             forecast.gap,
             Some(OfflineGap::Unconfirmed),
-            "no registry has named the tag"
+            "the registry has not confirmed the tag"
         );
     }
 }

@@ -30,22 +30,25 @@ impl FilePresence {
 /// The files on disk for one digest.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct DiskEntry {
-    /// The files under `partial/`.
+    /// The files under `partial/`, which has the blobs that are not complete yet.
     pub(super) in_partial_directory: FilePresence,
-    /// The files under `blobs/`.
+    /// The files under `blobs/`, which has the blobs that have matched their digest.
     pub(super) in_blobs_directory: FilePresence,
 }
 
 /// Returns the files that the cache directory has for each digest. It ignores anything but regular
-/// files that are named after a digest. `directory` must come straight from opening the cache,
-/// which guarantees that the subdirectories for the digest algorithms exist and that no other user
-/// can write to them.
+/// files that are named after a digest.
+///
+/// `directory` must have just been opened. Opening it ensures that the subdirectories for the
+/// digest algorithms exist and that no other user can write to them, and this function does not
+/// check that again.
 pub(super) fn scan(directory: &CacheDirectory) -> Result<BTreeMap<Digest, DiskEntry>, StoreError> {
     let mut found: BTreeMap<Digest, DiskEntry> = BTreeMap::new();
     let list = |dir: &Path, algorithm, journal_suffix| {
         files_named_by_digest(dir, algorithm, journal_suffix)
             .map_err(|error| StoreError::unreadable(dir, error))
     };
+    // A journal's name ends in `.journal` under `partial/`, and in `.pieces` everywhere else.
     for algorithm in ALGORITHMS {
         for (digest, is_journal) in list(
             &directory.path().join("partial").join(algorithm),

@@ -35,9 +35,10 @@ pub const LAYERS_AT_ONCE: usize = 3;
 
 /// The timeout for response headers. An agent streams blobs piece by piece, so only a hang takes
 /// this long.
-const HEAD_TIMEOUT: Duration = Duration::from_secs(60);
+const RESPONSE_HEADERS_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The timeout between two chunks of a body. As with [`HEAD_TIMEOUT`], only a hang takes this long.
+/// The timeout between two chunks of a body. As with [`RESPONSE_HEADERS_TIMEOUT`], only a hang
+/// takes this long.
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The size limit for manifests and other small responses. The OCI distribution specification asks
@@ -281,10 +282,10 @@ impl RegistryClient {
             received_bytes += bytes.len() as u64;
             progress.add_done_bytes(bytes.len() as u64);
         }
-        let got = hasher.finish();
-        if got != blob.digest || received_bytes != blob.bytes {
+        let actual_digest = hasher.finish();
+        if actual_digest != blob.digest || received_bytes != blob.bytes {
             let digest = blob.digest;
-            bail!("{digest} came with {received_bytes} bytes that hash to {got}");
+            bail!("{digest} came with {received_bytes} bytes that hash to {actual_digest}");
         }
         Ok(())
     }
@@ -319,9 +320,9 @@ impl RegistryClient {
             .context("cannot build the request")?;
         request.headers_mut().extend(headers);
         let stream = connect::open(self, &authority).await?;
-        match timeout(HEAD_TIMEOUT, send(stream, request)).await {
+        match timeout(RESPONSE_HEADERS_TIMEOUT, send(stream, request)).await {
             Ok(response) => response.with_context(|| format!("the connection broke at {path}")),
-            Err(_) => bail!("nothing came for {HEAD_TIMEOUT:?} from {path}"),
+            Err(_) => bail!("nothing came for {RESPONSE_HEADERS_TIMEOUT:?} from {path}"),
         }
     }
 }

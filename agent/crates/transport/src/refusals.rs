@@ -55,6 +55,7 @@ mod tests {
         let refusals = RefusalLog::new(metrics.clone());
         let first = IpAddr::from(Ipv4Addr::new(10, 0, 0, 1));
         let second = IpAddr::from(Ipv4Addr::new(10, 0, 0, 2));
+        // Like `record`, this also remembers the address as logged.
         let would_log = |address| refusals.recently_logged.insert_if_absent(address);
         assert!(would_log(first));
         tokio::time::advance(LOG_INTERVAL / 2).await;
@@ -62,7 +63,7 @@ mod tests {
         assert!(would_log(second));
         tokio::time::advance(LOG_INTERVAL / 2).await;
         assert!(would_log(first));
-        (0..4).for_each(|_| refusals.record(first, &"x"));
+        (0..4).for_each(|_| refusals.record(first, &"any reason"));
         assert_eq!(metrics.peers_refused.get(), 4);
     }
 }

@@ -1,5 +1,5 @@
 //! The HTTP client for upstreams: it forwards clients' requests, and fetches pieces of blobs on
-//! their behalf.
+//! behalf of clients.
 //!
 //! This crate is internal: its items may change in any release.
 //!
@@ -17,9 +17,10 @@
 //! | what a sign-in remembers | `accounts`, `session` (sign-in sessions), `lockout` |
 //! | the operator's credentials | `credentials_file`, `certificate` (TLS client certificates) |
 //!
-//! Three modules have formats that a later agent must be able to read. `credential_hash` tells
-//! clients apart by their credentials, `stored_form` writes an `Auth` as headers, and `serialized`
-//! has the serde forms of HTTP types for a hot restart.
+//! Three modules have formats that must not change, because agents of other releases use the same
+//! data. `credential_hash` computes the hash that tells clients apart by their credentials.
+//! `stored_form` encodes an `Auth` as headers, which are hashed or passed to a successor.
+//! `serialized` has the serde forms in which HTTP types pass to a successor.
 
 pub mod claims;
 pub mod dial;

@@ -32,16 +32,16 @@ use crate::dial::link::UpstreamStream;
 use crate::dial::tls::PrivateCa;
 
 /// How long TCP packets may go unacknowledged on a connection for `Purpose::ReadWithoutFailover`.
-/// The client loses the response after that, so the timeout is long enough for a standby network
-/// switch to take over. Fetches for the swarm can resume elsewhere, so they have
-/// [`SHORT_ACK_TIMEOUT`].
+/// Closing such a connection costs the client its response. So the timeout is long enough for the
+/// network to recover, as when a backup switch takes over from a failed one. Fetches for the swarm
+/// can resume elsewhere, so they have [`SHORT_ACK_TIMEOUT`].
 const LONG_ACK_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Maximum number of pools. The least recently used is evicted, which closes its idle connections.
 const POOLS_MAX: usize = 64;
 
-/// Idle connections kept per pool and host. The number allows for the range requests of a pull that
-/// end at about the same time.
+/// Idle connections kept per pool and host. Several range requests of a pull may end at about the
+/// same time, and their connections should stay open for the next ones.
 const IDLE_CONNECTIONS_MAX: usize = 16;
 
 /// Idle connections kept per pool and host for requests with signed headers
@@ -66,8 +66,8 @@ const SHORT_ACK_TIMEOUT: Duration = Duration::from_secs(5);
 /// The kind of a request, which decides the timeouts of its connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) enum Purpose {
-    /// A forwarded `GET` or `HEAD` that is not a [`Self::ReadWithFailover`], or one that a `darter`
-    /// command sends.
+    /// A forwarded `GET` or `HEAD` that is not a [`Self::ReadWithFailover`]. A request that a
+    /// `darter` command sends through `Upstream::request_url` has this purpose too.
     ReadWithoutFailover,
     /// A forwarded request for a manifest, a token or the API root (`/v2/`). During an outage,
     /// these *fail over* to a stale response, so the agent must notice the outage before the client
@@ -108,6 +108,7 @@ impl Purpose {
         url: &Uri,
         mut headers: HeaderMap,
     ) -> CredentialHash {
+        // `list_elements` returns the values in lower case.
         let has_only_auth_scheme = |scheme: &str| {
             list_elements(&headers, &AUTHORIZATION).all(|value| value.starts_with(scheme))
         };
@@ -132,9 +133,10 @@ impl Purpose {
 pub(super) struct PoolKey {
     pub(super) credentials: CredentialHash,
     pub(super) purpose: Purpose,
-    /// The private CA of the registry that has sent the request on to this server, by a redirect or
-    /// a challenge, or else that of the server itself. Connections verified with it are not shared
-    /// with other registries.
+    /// The private CA that is trusted for the server. If a registry's redirect or challenge has
+    /// named the server, this is that registry's CA. Otherwise, or if that registry has none, it is
+    /// the CA that is configured for the server itself. As part of the key, it keeps a connection
+    /// that was verified with this CA from requests that do not trust the CA.
     pub(super) ca: Option<PrivateCa>,
     /// Set if the connections may present a client certificate.
     pub(super) certificate: Option<CertificateId>,
@@ -147,6 +149,7 @@ pub(super) struct PoolKey {
 pub(super) struct ClientPool {
     /// Each HTTP client has one pool.
     clients: LruTable<PoolKey, Client<Connector, UpstreamRequestBody>, POOLS_MAX>,
+    /// The Tokio tasks that drive the connections of all pools.
     connections: Arc<Mutex<JoinSet<()>>>,
 }
 

@@ -19,8 +19,8 @@ const NAME: &str = "install";
 #[command(name = NAME)]
 pub struct InstallArgs {
     /// Create directories (the only supported mode).
-    #[arg(short, required = true)]
-    directories: bool,
+    #[arg(short = 'd', required = true)]
+    is_directory_mode: bool,
     /// The numeric user ID.
     #[arg(short, value_name = "UID")]
     owner: Option<u32>,
@@ -28,11 +28,11 @@ pub struct InstallArgs {
     #[arg(short, value_name = "GID")]
     group: Option<u32>,
     /// The mode of the directories.
-    #[arg(short, value_name = "OCTAL", default_value = "0755", value_parser = octal)]
+    #[arg(short, value_name = "OCTAL", default_value = "0755", value_parser = parse_octal)]
     mode: u32,
     /// The directories to create.
     #[arg(value_name = "DIR", required = true)]
-    folders: Vec<PathBuf>,
+    directories: Vec<PathBuf>,
 }
 
 /// Returns whether `program`, the process's first argument, names `install`.
@@ -48,7 +48,7 @@ pub fn is_invoked(program: Option<&OsString>) -> bool {
 /// # Errors
 /// Fails if a directory cannot be created or changed.
 pub fn run(args: &InstallArgs) -> anyhow::Result<()> {
-    for directory in &args.folders {
+    for directory in &args.directories {
         let create = || {
             fs::create_dir_all(directory)?;
             chown(directory, args.owner, args.group)?;
@@ -59,6 +59,6 @@ pub fn run(args: &InstallArgs) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn octal(text: &str) -> Result<u32, ParseIntError> {
+fn parse_octal(text: &str) -> Result<u32, ParseIntError> {
     u32::from_str_radix(text, 8)
 }

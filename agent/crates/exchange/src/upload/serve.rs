@@ -22,8 +22,8 @@ use crate::pull::Pulls;
 use crate::{command, members};
 
 /// The limit on the streams that are served at a time. Further streams wait in the transport. The
-/// limit can be high, because a stream costs a few kilobytes, and the number of piece buffers has a
-/// separate limit.
+/// limit can be high, because a stream costs only a few kilobytes. The much larger buffers for
+/// pieces have a separate limit.
 const STREAMS_MAX: usize = 4096;
 
 /// Serves a peer's stream that began with [`OpeningFrame::Images`]. Such streams carry the requests
@@ -177,7 +177,8 @@ impl Uploader {
                     .send_last(&(self.responders.cross_zone_bytes)())
                     .await
             }
-            // A note is a short text that this node stores for the cluster, as the home of `key`.
+            // A note is a short text that members store at the home of its `key`, which is this
+            // node. If there is a `new_text`, it replaces the note.
             OpeningFrame::Note(key, new_text) => {
                 stream
                     .send_last(&self.pulls.notes.read_or_write(key, new_text))
@@ -210,7 +211,7 @@ impl Uploader {
             } => {
                 let ticket = TurnTicket(ticket);
                 let pieces = batch::single(piece);
-                // Only `Batch` can ask for midstates or vouchers.
+                // `None` asks for neither midstates nor vouchers. Only `Batch` can ask for them.
                 let with_midstates = None;
                 self.serve_pieces(peer, task, ticket, pieces, with_midstates, stream)
                     .await
@@ -236,7 +237,8 @@ impl Uploader {
     }
 
     /// Serves a session that a peer has opened. If this node is pulling the task, the pull takes
-    /// the stream over, or declines the session. If it is not, it only offers its stored pieces.
+    /// the stream over, or declines the session. Otherwise the node's loop hands the stream back,
+    /// and this function offers the stored pieces.
     async fn serve_session(
         &self,
         peer: NodeId,
@@ -252,7 +254,8 @@ impl Uploader {
         let (mut sender, mut receiver) = stream.split();
         let has_pieces = our_offer.have.is_some();
         sender.send(&SessionFrame::Offer(our_offer)).await?;
-        // `Finished` tells the peer that this node still serves the offered pieces.
+        // `Finished` tells the peer that this node needs no updates from it, but still serves the
+        // offered pieces.
         if has_pieces {
             sender.send(&SessionFrame::Finished).await?;
         }

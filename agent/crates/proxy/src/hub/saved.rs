@@ -1,7 +1,8 @@
 //! Lets the agent's own downloads of a model, for a preheat or the setting `hold`, use the
-//! *documents*, which are the hub's responses that the cluster has saved for an outage: the listing
-//! and the description of a commit, and the model's small files. The *listing* is the hub's list of
-//! a commit's files, and the *description* is its metadata about the commit.
+//! cluster's documents. A *document* is a response of the hub that the cluster has saved for an
+//! outage. It is the listing or the description of a commit, or one of the model's small files. The
+//! *listing* is the hub's list of a commit's files, and the *description* is the hub's metadata
+//! about the commit.
 //!
 //! Such a download stores these documents with the model's other files. It reads the listing from
 //! the cluster even while the hub is up, because a commit never changes. A cluster of any size thus
@@ -47,8 +48,8 @@ impl HubRequest<'_> {
     }
 
     /// Returns the cluster's copy of the requested listing or description of a commit. The hub must
-    /// have granted the client's credentials access before, as it must for a stale response under
-    /// the policy `when_registry_down: seen`.
+    /// have granted access to the client's credentials earlier. That is the same condition as for a
+    /// stale response under the policy `when_registry_down: seen`.
     pub(crate) async fn saved_api_response(&self) -> Option<Reply> {
         let resource = &self.hub_facts.as_ref()?.resource;
         // `Tree` is the listing of a folder.

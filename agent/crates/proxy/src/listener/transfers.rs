@@ -19,22 +19,24 @@ use tokio_util::sync::CancellationToken;
 /// The longest gap between two requests of a client that is in the middle of a job.
 pub const REQUEST_GAP_MAX: Duration = Duration::from_secs(1);
 
-/// How long a job may go on with only short requests, such as those for tokens and manifests. This
-/// is also the longest that a client which merely polls can delay a stop.
+/// How long a stopping agent waits for jobs that send only short requests, such as those for tokens
+/// and manifests. This is also the longest that a client which merely polls can delay a stop.
 const SHORT_REQUESTS_TIME_MAX: Duration = Duration::from_secs(5);
 
-/// How often one client address may repeat the same download during a stop, as the worker processes
-/// of one pod do. Further repeats count as steady load, for which the stop does not wait.
+/// How many times a stop waits for the same download by one client address. The worker processes of
+/// one pod, for example, each download the same file. Further repeats count as steady load, for
+/// which the stop does not wait.
 const DOWNLOAD_REPEATS_MAX: usize = 16;
 
-/// In a path, one of these follows the name of a repository.
+/// In a path, one of these follows the name of a repository. `/resolve/` is for a model hub's
+/// files.
 const REPOSITORY_END_MARKERS: [&str; 3] = ["/blobs/", "/manifests/", "/resolve/"];
 
 /// Identifies the job and the download that a transfer belongs to.
 #[derive(Clone, Copy, Default)]
 pub struct TransferPurpose {
-    /// A hash of the client's address and the repository. All of a client's requests outside
-    /// repositories form one job.
+    /// A hash of the client's address and the repository. All of a client's requests whose paths
+    /// name no repository form one job.
     job: u64,
     /// A hash of the client's address, the URL and the range, if the request is a GET.
     download: Option<u64>,
@@ -85,8 +87,8 @@ struct TransferState {
     generation: u64,
     /// The number of running transfers that began in an earlier generation.
     older_running_count: usize,
-    /// The end of the last awaited transfer that carried content (`Transfer::is_content`), or took
-    /// at least [`REQUEST_GAP_MAX`].
+    /// When a job last made *progress*: the end of the last awaited transfer that carried content
+    /// (`Transfer::is_content`), or took at least [`REQUEST_GAP_MAX`].
     last_progress_at: Option<Instant>,
     /// The end of the last transfer of any kind.
     last_ended_at: Option<Instant>,
@@ -94,19 +96,21 @@ struct TransferState {
     waiting_since: Option<Instant>,
 }
 
-/// The jobs that were running when the agent was told to stop.
+/// The jobs for which a stop waits: those that were running when the agent was told to stop, and
+/// those that `admit` has added.
 struct DrainingJobs {
     /// When the agent was told to stop.
     since: Instant,
     jobs: HashSet<u64>,
-    /// How often each download has finished since then, by the download's hash.
+    /// How many times each download has finished since the agent was told to stop, by the
+    /// download's hash.
     finished_by_download: HashMap<u64, usize>,
 }
 
 impl DrainingJobs {
     /// Returns whether the stop waits for a new transfer. Jobs that appear within
-    /// `SHORT_REQUESTS_TIME_MAX` of the stop signal are added to `jobs`, because they may have been
-    /// between two requests, or at their first steps.
+    /// `SHORT_REQUESTS_TIME_MAX` of the stop signal are added to `jobs`. At the signal, such a job
+    /// may have been between two requests, or at its first steps, such as getting a token.
     fn admit(&mut self, purpose: TransferPurpose) -> bool {
         if self.since.elapsed() <= SHORT_REQUESTS_TIME_MAX {
             self.jobs.insert(purpose.job);
@@ -123,8 +127,9 @@ impl TransferState {
     /// Returns the time until which a job may still send its next request, or `None` if no transfer
     /// has ever ended.
     fn next_request_deadline(&self) -> Option<Instant> {
-        let limit = self.last_progress_at.max(self.waiting_since)? + SHORT_REQUESTS_TIME_MAX;
-        Some(limit.min(self.last_ended_at? + REQUEST_GAP_MAX))
+        let short_requests_deadline =
+            self.last_progress_at.max(self.waiting_since)? + SHORT_REQUESTS_TIME_MAX;
+        Some(short_requests_deadline.min(self.last_ended_at? + REQUEST_GAP_MAX))
     }
 }
 
@@ -225,9 +230,9 @@ impl Transfers {
     /// Forces a moment without any transfer, even under steady load.
     ///
     /// Once the transfers that are running now have ended, the listeners pause for up to
-    /// `pause_max`, and new clients wait in the kernel's backlog. If all transfers end in that
-    /// time, this returns with the listeners still paused. Otherwise the listeners resume for the
-    /// same time, and the attempt is repeated.
+    /// `pause_max`, and new clients wait in the kernel's backlog. If the transfers that have begun
+    /// meanwhile all end within that pause, this returns with the listeners still paused. Otherwise
+    /// the listeners resume for at least `pause_max`, and the attempt is repeated.
     ///
     /// If this future is cancelled, call [`Self::resume_accepting`].
     pub async fn pause_until_idle(&self, pause_max: Duration) {
@@ -306,6 +311,7 @@ mod tests {
         let clients = async {
             assert!(!is_paused_at_ms(60_000).await);
             let long = transfers.begin(TransferPurpose::default());
+            // The pause begins now, at 60 s, and lasts 4 s, because `long` does not end.
             drop(first);
             assert!(is_paused_at_ms(63_900).await);
             assert!(!is_paused_at_ms(64_100).await);

@@ -13,9 +13,9 @@ use tokio::time::{Instant, sleep_until};
 use super::limits::CONNECTION_LIMITS;
 use crate::clients::activity::Activity;
 
-/// Completes once the client has read nothing for too long. The timeout is `stall_timeout`, or the
-/// shorter `evictable_after` while all `request_permits` are taken. Each HTTP/2 request of any
-/// client needs one of those permits.
+/// Completes once the client has read nothing for too long. The timeout is `stall_timeout` of
+/// `CONNECTION_LIMITS`. While all `request_permits` are taken, it is the shorter `evictable_after`,
+/// because each HTTP/2 request of any client needs one of those permits.
 pub(super) async fn wait_for_stall(activity: &Activity, request_permits: &Semaphore) {
     loop {
         let now = Instant::now();
@@ -130,7 +130,7 @@ mod tests {
         let activity = Activity::new();
         let mut one = body(&activity);
         let mut other = body(&activity);
-        // There is nothing to read yet.
+        // Neither body has produced a frame, so there is nothing to read yet.
         assert_eq!(activity.stalled_since(), None);
         one.frame().await.unwrap().unwrap();
         assert_eq!(activity.stalled_since(), None);
@@ -139,6 +139,7 @@ mod tests {
         // A further poll shows that the client has read the frame.
         assert!(one.frame().now_or_never().unwrap().is_none());
         assert_eq!(activity.stalled_since(), None);
+        // Without `one`, the only open response is unread.
         drop(one);
         assert!(activity.stalled_since().is_some());
         drop(other);
@@ -153,8 +154,10 @@ mod tests {
             unread_body.frame().await.unwrap().unwrap();
             let start = Instant::now();
             wait_for_stall(&activity, &Semaphore::new(free_permits)).await;
+            // `wait_for_stall` checks only once per `evictable_after`, so it may be that late.
+            let tolerance_seconds = CONNECTION_LIMITS.evictable_after.as_secs();
             assert!(
-                start.elapsed().as_secs().abs_diff(timeout_seconds) <= 90,
+                start.elapsed().as_secs().abs_diff(timeout_seconds) <= tolerance_seconds,
                 "{:?}",
                 start.elapsed()
             );

@@ -36,9 +36,9 @@ pub(crate) fn might_delete_or_retag(request: &UpstreamRequest, quirks: Quirks) -
         || (!quirks.has(Quirk::OnlyReads) && !Principal::of(request).identity.is_anonymous())
 }
 
-/// Returns whether a read is part of a pull. A pushing client uses HEAD to skip uploads, so it must
-/// get the registry's own response. A runtime's `Accept` lists one media type when it pushes, and
-/// several when it pulls.
+/// Returns whether a read is part of an image pull, and not of a push. A pushing client sends HEAD
+/// to learn which uploads it can skip, so it must get the registry's own response. In the HEAD for
+/// a manifest, a runtime's `Accept` lists one media type before a push, and several before a pull.
 pub(crate) fn is_pull(
     method: &Method,
     headers: &HeaderMap,
@@ -57,22 +57,23 @@ pub(crate) fn is_pull(
 /// repository.
 pub(super) fn is_missing_at_registry(request: &RegistryRequest<'_>, failure: &Failure) -> bool {
     let Some(response) = failure.challenge() else {
-        // In an outage, only content that is requested by digest counts as missing.
-        // `outage::failover` decides when a tag may be resolved without the registry.
+        // In an outage, only content that is requested by digest counts as missing. A tag may have
+        // moved at the registry, so `outage::failover` decides when to resolve it without the
+        // registry.
         return (failure.may_be_outage() && request.tag().is_none())
             || failure
                 .upstream_refusal_status()
                 .is_some_and(|status| status == 403 || status == 404);
     };
-    // A client that has not signed in yet, or whose token has expired, has to sign in and ask the
-    // registry again before a 401 counts as missing content.
+    // The failure is a 401. It counts as missing content only if the client has signed in, and its
+    // token has not expired. Any other client must get the challenge, and ask the registry again.
     request.client_request.upstream_request.has_authorization()
         && !token::challenge_has_error(response.headers(), "invalid_token")
 }
 
 /// Serves a manifest or blob of an image that [`search_and_serve`] has just found on the nodes,
-/// without asking the registry first. An unreachable registry may take seconds to fail for each
-/// layer.
+/// without asking the registry first. Otherwise each layer could wait seconds for an unreachable
+/// registry to fail.
 pub(super) async fn serve_recently_found(
     request: &RegistryRequest<'_>,
 ) -> Result<Option<Reply>, Refusal> {

@@ -23,7 +23,8 @@ pub(super) fn plan_registry_files(
     host: &HostPort,
     plan: &mut RuntimePlan,
 ) -> anyhow::Result<()> {
-    // A registry that shares its settings with another through a symlink cannot use the agent.
+    // If a symlink makes two registries share their settings, an entry for the agent would apply to
+    // both, and change which images they get.
     links::check_no_shared_settings(&setup.root, &lookup.folders, host)?;
     let mut hosts = lookup.find(&setup.root, &registry_name(host))?;
     rancher::check_no_embedded_mirror(&hosts)?;
@@ -39,11 +40,11 @@ pub(super) fn plan_registry_files(
         hosts.inherited_from()
     };
     let copy_note = inherited_from.map(|from| {
-        let own = hosts.folder.display();
+        let own_folder = hosts.folder.display();
         let from = from.display();
         format!(
-            "{own} begins as a copy of {from}, which no longer applies to {host}: make future \
-             changes in both"
+            "{own_folder} begins as a copy of {from}, which no longer applies to {host}: make \
+             future changes in both"
         )
     });
     let folder = hosts.folder.clone();
@@ -64,9 +65,9 @@ fn plan_hosts_file_with_agent(
     let path = hosts.folder.join(HOSTS_FILE);
     let mut document = hosts.document;
     let agent_url = setup.agent_url();
-    // Only a registry that the arguments or the agent's configuration name gets the key `server`,
-    // which is the registry's own URL. For any other, the agent's configuration does not say
-    // whether it uses TLS, so containerd's default stays.
+    // A new file gets the key `server`, the registry's own URL, only if the arguments or the
+    // agent's configuration name the registry. For any other registry, the configuration does not
+    // say whether that registry uses TLS, so containerd's default stays.
     if document.is_empty() && setup.is_selected_registry(host) {
         document.insert("server", value(server_url(host, &setup.config)));
     }
@@ -75,8 +76,9 @@ fn plan_hosts_file_with_agent(
     let entry = agent_entry(&upstream, setup.tls_cert());
     let mut entry = insert_agent_entry_first(&path, &mut document, &agent_url, entry)?;
     if let Some(entry) = &mut entry {
-        // If the file never lets containerd resolve a tag at the registry itself, a header in the
-        // entry tells the agent that containerd has no such fallback.
+        // containerd normally falls back to the registry itself when all mirrors fail. If this file
+        // rules that out for tags, the entry makes containerd send a header that tells the agent
+        // so.
         fallback::set_no_fallback_directive(entry, upstream.client_has_no_fallback);
     }
     let credential = lookup.credentials.sealed_authorization(host, &setup.config);
@@ -106,11 +108,13 @@ fn plan_hosts_file_with_agent(
 }
 
 /// Plans a symlink for the registry below [`HostsLookup::unsplit_config_path`]. Some versions of
-/// containerd look there, because they mistake the list of directories in its setting `config_path`
-/// for one path. The link points to `target`, the registry's directory in `config_path`. If the
-/// operator has a directory in the link's place, the agent is added to that directory's
-/// `hosts.toml`. Without `host`, the link is `_default`, and an operator's directory stays
-/// unchanged.
+/// containerd look there, because they mistake the list of directories in the setting
+/// `config_path`, such as `/a:/b`, for one path. The link points to `target`, the registry's
+/// directory in `config_path`. If the operator has a directory in the link's place, the agent is
+/// added to that directory's `hosts.toml`.
+///
+/// If `host` is `None`, the link is for `_default`, which applies to all registries without a
+/// directory of their own. An operator's directory in that link's place stays unchanged.
 pub(super) fn link_below_unsplit_config_path(
     setup: &RuntimeSetup<'_>,
     lookup: &HostsLookup,
@@ -123,9 +127,11 @@ pub(super) fn link_below_unsplit_config_path(
     };
     let root = &setup.root;
     let name = host.map_or_else(|| DEFAULT_FOLDER.to_owned(), registry_name);
-    let existing = HostsConfig::find(root, unsplit_path, &[], &name)?;
+    let no_fallback_folders = &[];
+    let existing = HostsConfig::find(root, unsplit_path, no_fallback_folders, &name)?;
     let canonical = |path: &Path| fs::canonicalize(root.locate(path)).ok();
-    // A link to a `_default` of `config_path` does not count as the operator's directory.
+    // The lookup may find a link to the `_default` in one of `config_path`'s directories. Such a
+    // link does not count as a directory of the operator, so the registry still gets its own link.
     let is_linked_default = |from: &Path| {
         let mut folders = lookup.folders.iter();
         folders.any(|folder| canonical(from) == canonical(&folder.join(DEFAULT_FOLDER)))

@@ -21,7 +21,8 @@ use super::{FILES_MAX, FormatAdvice, Revision, RevisionError, RevisionFile};
 /// The longest response of the API. A description with 100,000 files takes 10 MiB.
 pub const RESPONSE_BYTES_MAX: usize = 32 << 20;
 
-/// The most bytes in all pages of a listing, which are 1 KiB for each of [`FILES_MAX`] files.
+/// The most bytes in all pages of a listing together. It allows 1 KiB for each of [`FILES_MAX`]
+/// files.
 const LISTING_BYTES_MAX: usize = FILES_MAX << 10;
 
 /// The most pages of a listing. huggingface.co has 1,000 entries on a page, and another hub may
@@ -95,10 +96,10 @@ struct LfsObject {
     sha256: Option<String>,
 }
 
-/// The files of a listing, or the error from the request for its first page if that error is no
-/// outage.
+/// The result of asking the hub for a listing.
 enum Listing<E> {
     Files(Vec<ListedEntry>),
+    /// The request for the first page has failed, but not because of an outage.
     Unavailable(E),
 }
 
@@ -186,7 +187,8 @@ impl<Api: HubApi> HubRepository<'_, Api> {
         let path = self.model.path();
         // The hub lists only folders, so a path that may be a file is looked up in its parent. The
         // parent is listed first, because listing a file's own path would give a 404. Agents share
-        // a listing with each other, but each of them would have to get that 404 from the hub.
+        // a listing with each other, but not a 404, so that request would reach the hub once for
+        // each agent.
         if self.model.possible_file_path().is_some() {
             let parent = path.rsplit_once('/').map_or("", |(parent, _)| parent);
             let is_recursive = false;
@@ -296,9 +298,9 @@ fn parse<T: DeserializeOwned>(url: &Uri, response: &ApiResponse) -> Result<T, Re
         .map_err(|_| RevisionError::Malformed { url: redact(url) })
 }
 
-/// Returns the URL of the page after `url`, if there is one. Of a link to another server, only the
-/// query is used. A hub that proxies another one may link to that other hub, which must not get the
-/// credentials.
+/// Returns the URL of the page after `url`, if there is one. If the link names another server, only
+/// its query is taken, and replaces the query of `url`. A hub that proxies another hub may pass on
+/// that hub's links, and that other hub must not get the credentials.
 ///
 /// # Errors
 /// Fails if there is a further page, but its link cannot be used.
@@ -309,14 +311,14 @@ pub fn next_page(url: &Uri, headers: &HeaderMap) -> Result<Option<Uri>, Revision
     let Some((link, _)) = links.find(|(_, parameters)| parameters.contains("next")) else {
         return Ok(None);
     };
-    let with_query = |(_, query)| {
+    let url_with_link_query = |(_, query)| {
         let mut parts = url.clone().into_parts();
         parts.path_and_query = Some(format!("{}?{query}", url.path()).parse().ok()?);
         Uri::from_parts(parts).ok()
     };
     let is_same_server = |next: &Uri| Server::from_url(next) == Server::from_url(url);
     let same_server_url = resolve_location(url, link).ok().filter(is_same_server);
-    match same_server_url.or_else(|| link.split_once('?').and_then(with_query)) {
+    match same_server_url.or_else(|| link.split_once('?').and_then(url_with_link_query)) {
         Some(next) if next != *url => Ok(Some(next)),
         _ => Err(RevisionError::Malformed { url: redact(url) }),
     }

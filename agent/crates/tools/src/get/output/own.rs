@@ -39,7 +39,7 @@ pub(super) fn open_existing(path: &Path, access: OFlags) -> io::Result<ExistingF
         Err(errno) => return Err(errno.into()),
     };
     let metadata = file.metadata()?;
-    // A hard link could be to any of the user's files.
+    // With a second hard link, another user may have linked this path to any of the user's files.
     let is_own_file =
         metadata.is_file() && metadata.nlink() <= 1 && is_current_user(metadata.uid(), path);
     Ok(if is_own_file {
@@ -56,8 +56,9 @@ pub(super) fn create_new(path: &Path) -> io::Result<File> {
 }
 
 /// Returns whether the user ID `owner` stands for this user on the file system of `path`. Some
-/// network file systems map all users or root to another ID. So if the IDs differ, this creates a
-/// temporary file beside `path` and compares its owner.
+/// network file systems map root, or every user, to another ID. So if `owner` is not the process's
+/// user ID, this creates a temporary file beside `path`, and compares `owner` with that file's
+/// owner.
 fn is_current_user(owner: u32, path: &Path) -> bool {
     let temporary_file_metadata =
         || tempfile::tempfile_in(super::parent_directory(path))?.metadata();
