@@ -13,8 +13,8 @@
 //!   there. `pod` interprets a pod's status.
 //!
 //! The client of the `kube` crate provides configuration, credentials and TLS. This module reads
-//! the responses itself, because the lists and watches of `kube` 5.0 buffer them without a size
-//! limit:
+//! the responses itself, because `kube` 5.0 buffers the responses to lists and watches without a
+//! size limit:
 //! <https://github.com/kube-rs/kube/blob/54a3128acbd5/kube-client/src/client/mod.rs>
 
 mod api;
@@ -109,8 +109,11 @@ pub use self::WatchedKind as Watched;
 /// The name of the gossip port in a service.
 pub const PORT_NAME: &str = "gossip";
 
-/// Follows the objects until `updates` is closed. It watches them only until `joined` says that
-/// the agent has joined a cluster, and then lists them periodically.
+/// Sends the addresses of the objects that `query` selects to `updates`, until that channel is
+/// closed. `source` tells the receiver from which of its sources of addresses they come.
+///
+/// The objects are watched only until `joined` says that the agent has joined a cluster. After
+/// that, they are listed periodically.
 pub(crate) async fn run(
     source: SourceId,
     query: KubernetesQuery,

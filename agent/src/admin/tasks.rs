@@ -32,17 +32,17 @@ pub(crate) struct TaskView {
     /// The bytes in this node's cache, in whole pieces.
     #[serde(rename = "held")]
     pub(crate) cached_bytes: u64,
-    /// The bytes that the last pull received from other members.
+    /// The bytes that the current or last pull has received from other members.
     pub(crate) from_peers: u64,
-    /// The bytes that the last pull received from the upstream.
+    /// The bytes that the current or last pull has received from the upstream.
     #[serde(rename = "from_source")]
     pub(crate) from_upstream: u64,
-    /// The time since the last pull received its latest byte, from a peer or from the upstream.
+    /// The time since that pull received its latest byte, from a peer or from the upstream.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) received_ms_ago: Option<u64>,
     /// The other members that are known to have or pull the task, by the address of their peer
-    /// port. Each value is the percentage that the member has, rounded down to a multiple of 25. It
-    /// is `None` unless the request has asked about the whole cluster.
+    /// port. Each value is the percentage that the member has, rounded down to a multiple of 25.
+    /// The field is `None` unless the request has asked about the whole cluster.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) members: Option<BTreeMap<SocketAddr, u8>>,
 }
@@ -102,8 +102,8 @@ pub(super) async fn remove_everywhere(
         return remove(id_or_digest, pulls).await;
     };
     // One digest may belong to several tasks, because a blob may be shared only among the clients
-    // of one upstream (see `is_per_upstream_copy_of`). A member of an earlier release removes only
-    // the exact task that the command names, so the command lists all tasks with the digest.
+    // of one upstream. Such a task is a *per-upstream copy*. A member of an earlier release removes
+    // only the exact task that it is told, so the peers are told each task with the digest.
     let gossiped_tasks = gossip.progress_by_task().into_keys();
     let gossiped_copies = gossiped_tasks.filter(|other| is_per_upstream_copy_of(other, &task));
     let tasks = gossiped_copies
@@ -199,23 +199,24 @@ fn find(task: TaskId, store: &Store, pulls: &Pulls) -> Option<TaskView> {
     if let Some((geometry, stored_pieces)) = store.peek(&task) {
         return Some(describe_task(&(task, geometry, stored_pieces), pulls));
     }
-    // The received bytes of a task in parts are known only if it was read recently. Otherwise only
-    // its length is known.
+    // For a task in parts, the counts of bytes from peers and from the upstream are known only if
+    // a client has read it recently. Otherwise they are shown as zero.
     let cached_in_parts = || {
         Some((
             pulls.length_if_any_part_cached(&task)?,
             ReceivedBytes::default(),
         ))
     };
-    let Some((bytes, received)) = pulls.recent_read_in_parts(&task).or_else(cached_in_parts) else {
+    let Some((length, received)) = pulls.recent_read_in_parts(&task).or_else(cached_in_parts)
+    else {
         let (geometry, stored_pieces) = pulls.peek_excerpt(&task)?;
         return Some(describe_task(&(task, geometry, stored_pieces), pulls));
     };
-    let parts = pulls.peek_parts(task, bytes);
+    let parts = pulls.peek_parts(task, length);
     Some(TaskView {
         task: task.to_string(),
         name: pulls.readable_task_name(&task),
-        bytes,
+        bytes: length,
         cached_bytes: parts
             .iter()
             .map(|(geometry, stored_pieces)| stored_bytes(geometry, stored_pieces))

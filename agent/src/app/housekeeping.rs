@@ -1,5 +1,5 @@
 //! Keeps the cache within its limits and announces evictions to the cluster. A *sweep* evicts the
-//! blobs that have been idle for too long, or that exceed the cache's limits.
+//! blobs that have been idle for too long, and further ones while the cache exceeds its limits.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,8 +15,8 @@ use tokio::time::{Interval, MissedTickBehavior};
 /// The interval between sweeps.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(15);
 
-/// The interval between checks of the disk's free space. It is well below the ten seconds between
-/// the kubelet's checks for disk pressure.
+/// The interval between checks of the disk's free space. The kubelet checks for disk pressure every
+/// ten seconds, and this is far shorter, so that the agent usually frees space first.
 const FREE_SPACE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The shortest interval between log lines about evictions. The debug log names each blob.
@@ -69,8 +69,9 @@ pub(super) async fn run(
     }
 }
 
-/// Returns a timer that does not make up for missed ticks. After the process or its disk has been
-/// frozen, tokio's default would run all missed sweeps in a row, each under the cache's disk lock.
+/// Returns a timer that does not make up for missed ticks. After the process has been frozen or its
+/// disk has hung, tokio's default would run all missed sweeps in a row. Each of them would hold the
+/// lock that the cache needs to create files.
 fn interval_without_bursts(period: Duration) -> Interval {
     let mut interval = tokio::time::interval(period);
     interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -83,7 +84,7 @@ async fn report_eviction(tracker: Arc<GossipTracker>, task: TaskId) {
     let Some(home) = tracker.home(&task) else {
         return;
     };
-    // Despite its name, this call withdraws the node from only this one task.
+    // Despite its name, `service_down` says only that this node has left this one task.
     if let Err(error) = tracker
         .service_down(home, ServiceDownRequest { task })
         .await

@@ -48,11 +48,12 @@ pub async fn run(args: &AgentArgs, socket_activated: InheritedListeners) -> anyh
     let config = load_config(&args.config);
     let credential_files = config.iter().flat_map(Config::credential_files).collect();
     let credential_watch = CredentialWatch::new(credential_files).await;
-    // A successor with an invalid configuration still needs the directory of the socket for hot
-    // restarts, to tell the running agent why it fails.
+    // An agent and its successor meet at a Unix socket in this directory.
     let socket_directory = args.handover_dir.clone().or_else(|| match &config {
         _ if !args.take_over => None,
         Ok(config) => Some(config.cache.dir.clone()),
+        // A successor with an invalid configuration still needs the socket, to tell the running
+        // agent why it fails. So it reads only the section `cache`.
         Err(_) => {
             pass_through::config_from_section(&args.config, "cache").map(|config| config.cache.dir)
         }
@@ -60,8 +61,8 @@ pub async fn run(args: &AgentArgs, socket_activated: InheritedListeners) -> anyh
     let setup = apply_log_settings(config, &log).map(|setup| AgentSetup {
         pod: args.pod.clone(),
         // A container that restarts during a rollout may read a configuration file that is meant
-        // for the pod that will replace this one. The credentials of that file's `hold` entries may
-        // be for a different model hub than this agent's.
+        // for the pod that will replace this one. That pod's environment may name another model
+        // hub, and this agent's hub must not get the credentials that are meant for that other hub.
         omits_hold_credentials: hold_watch
             .as_ref()
             .is_some_and(HoldWatch::has_started_with_file_for_next_pod),
@@ -78,7 +79,8 @@ pub async fn run(args: &AgentArgs, socket_activated: InheritedListeners) -> anyh
         },
         None => {
             let agent = start_without_predecessor(args, setup, fresh_inheritance).await?;
-            (agent, false)
+            let has_taken_over = false;
+            (agent, has_taken_over)
         }
     };
     let hot_restart_socket = HotRestartSocket::bind(socket_directory);
@@ -160,14 +162,17 @@ async fn start_as_successor(
         match fresh_inheritance.with_listeners_for(&valid_setup.config) {
             Ok(inheritance) => {
                 let agent = start_with_retries(&valid_setup, &inheritance).await?;
-                return Ok((agent, false));
+                let has_taken_over = false;
+                return Ok((agent, has_taken_over));
             }
             Err(problems) if !has_waited && is_port_taken_by_other_user(&valid_setup.config) => {
                 return Err(problems.into());
             }
+            // The first attempt has already logged the warning below.
             Err(_) if has_waited => {}
             Err(problems) => {
-                // A process of the same user has the ports, and is probably an agent that will end.
+                // A process of the same user has the ports. It is probably an agent that does not
+                // listen for a successor, and will free the ports when it stops.
                 let taken = problems.to_string().replace('\n', "; ");
                 tracing::warn!("waiting for an agent that cannot hand over: {taken}");
             }
@@ -181,11 +186,12 @@ async fn start_as_successor(
         predecessor.send_failure(&format!("{error:#}")).await;
         _ = print(GAVE_UP_MESSAGE);
     }
-    Ok((agent?, true))
+    let has_taken_over = true;
+    Ok((agent?, has_taken_over))
 }
 
-/// Returns whether another user's program listens on a port of `config`. That program cannot be an
-/// agent that is about to end, so waiting for it is pointless.
+/// Returns whether another user's program listens on a port of `config`. A predecessor runs as the
+/// same user as its successor, so that program is not one, and waiting for it to stop is pointless.
 fn is_port_taken_by_other_user(config: &Config) -> bool {
     let non_client_addresses = [
         config.admin.listen,

@@ -122,8 +122,8 @@ where
     Ok(object.data.and_then(|mut data| data.remove(key)))
 }
 
-/// Sends the request that `build` makes for the namespace's objects of one `Kind`, and parses the
-/// response.
+/// Sends one request about objects of one `Kind`, and parses the response. `build` creates the HTTP
+/// request. It gets `kube`'s request builder for that kind in this pod's namespace.
 async fn request<Kind, T>(
     response_bytes_max: usize,
     build: impl FnOnce(Request) -> Result<http::Request<Vec<u8>>, kube::core::request::Error>,

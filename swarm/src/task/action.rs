@@ -1,4 +1,5 @@
-//! The actions that a downloader asks its caller to perform.
+//! The actions that a downloader asks its caller to perform. A *downloader* is the state machine
+//! that decides how this node gets the pieces of one task.
 
 use darter_tracker::{
     ClientErrorRequest, NodeId, PieceIndex, PieceRange, PullPieceRequest, RegisterRequest,
@@ -13,9 +14,9 @@ pub struct ReaderId(pub u64);
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct RunId(pub u64);
 
-/// An action for the caller. If an action has a result, its variant names the downloader's methods
-/// that take the result. Register, PullPiece, ReportPiece and ReportError are the calls that a
-/// member makes to a home.
+/// An action for the caller. If an action has a result, the comment on its variant names the
+/// downloader's methods that take the result. Register, PullPiece, ReportPiece and ReportError are
+/// the calls that a member makes to a home.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Action {
     /// Call Register, then `handle_registered` or `handle_home_failed`.
@@ -81,10 +82,10 @@ pub enum Action {
         /// The new pieces.
         pieces: Vec<PieceRange>,
     },
-    /// Send a range request to the upstream, but read nothing before [`Action::ReadBatch`]. Only a
-    /// run of many separate ranges (`ranges_of_scattered_run`) is read without waiting for
-    /// `ReadBatch`. Call `handle_upstream_pieces` for the stored pieces, or
-    /// `handle_upstream_failed`.
+    /// Send a range request to the upstream, but read its body only as [`Action::ReadBatch`] asks.
+    /// The exception is a scattered run, for which the downloader's `ranges_of_scattered_run`
+    /// returns the ranges to request: read its body without waiting for `ReadBatch`. Call
+    /// `handle_upstream_pieces` for the stored pieces, or `handle_upstream_failed`.
     StartRun {
         /// The new run.
         run: RunId,

@@ -60,14 +60,14 @@ fn is_token(before: &[&str], segment: &str, after: &[&str]) -> bool {
     match before {
         // An image repository's name may have any of the segments that the other arms look for.
         _ if is_in_image_repository => false,
-        // Debian sorts packages by their first letter, so this `t` is a letter's directory, and a
-        // package's name follows it.
+        // Debian sorts packages by their first letter, as in `/pool/main/t/tzdata`. So here a
+        // package's name follows `t`, and not a conda token as in the next arm.
         [.., "pool", _, "t"] => false,
         // The token follows `t` for conda, `priv` for packagecloud, and `auth` for MyGet.
         [.., "t" | "priv"] | [.., "F", _, "auth"] => true,
         // Oracle's object storage has pre-authenticated URLs of the shape `/p/TOKEN/n/NAMESPACE`.
         [.., "p"] if after.first() == Some(&"n") => true,
-        // Cloudsmith's token follows the host. URLs without one have `public` or `basic` there.
+        // Cloudsmith's token follows the host. Other URLs have `public` or `basic` there.
         [.., "dl.cloudsmith.io" | "dl.cloudsmith.io:443"] => !matches!(segment, "public" | "basic"),
         // A JSON Web Token begins with `{"` in base64.
         _ => segment.starts_with("eyJ"),

@@ -1,5 +1,5 @@
-//! Prints the effective configuration as an equivalent file, with the place where each value was
-//! set.
+//! Renders the effective configuration as the text of a YAML configuration file. A comment on each
+//! value says where it was set: in the file, in the environment, or by default.
 //!
 //! No value is a secret: the configuration only names the files that contain secrets, and URLs with
 //! a password are rejected.
@@ -22,8 +22,8 @@ impl Config {
         self.render(is_for_other_machine)
     }
 
-    /// Renders the configuration. With `is_for_other_machine`, values that depend on the machine
-    /// are not resolved.
+    /// Renders the configuration. `is_for_other_machine` says that the file is only checked here,
+    /// and used elsewhere. This machine's host name and addresses are then not filled in.
     pub(super) fn render(&self, is_for_other_machine: bool) -> String {
         let mut out = String::new();
         let mut current_section = None;
@@ -53,7 +53,8 @@ impl Config {
     }
 
     /// Renders the value of the key at `path` as YAML. Where the agent has chosen the value, such
-    /// as the host name for a null `node.name`, that choice is shown.
+    /// as the host name for a null `node.name`, that choice is shown. `default` is the key's
+    /// default as YAML.
     fn effective_value(&self, path: &str, default: &str, is_for_other_machine: bool) -> String {
         let yaml_node = self.document.root.at_path(path);
         let is_set = yaml_node.is_some();
@@ -66,8 +67,8 @@ impl Config {
             "node.name" if text == "null" => {
                 to_flow_style(&YamlValue::Scalar(self.node.name.clone()))
             }
-            // A detected address is left as null, because the agent may still choose another one
-            // once discovery has found members.
+            // An address that the agent has detected itself is left as null, because the agent may
+            // still choose another one once it knows the bootstrap addresses.
             "node.advertise" if text == "null" && !self.node.is_advertise_detected => {
                 to_flow_style(&YamlValue::Scalar(self.node.advertise.to_string()))
             }
@@ -88,7 +89,7 @@ impl Config {
 fn to_flow_style(value: &YamlValue) -> String {
     match value {
         YamlValue::Null => "null".to_owned(),
-        YamlValue::Scalar(text) => quoted(text),
+        YamlValue::Scalar(text) => quoted_if_needed(text),
         YamlValue::List(items) => {
             let items: Vec<_> = items
                 .iter()
@@ -102,7 +103,7 @@ fn to_flow_style(value: &YamlValue) -> String {
                 .map(|entry| {
                     format!(
                         "{}: {}",
-                        quoted(&entry.key),
+                        quoted_if_needed(&entry.key),
                         to_flow_style(&entry.node.value)
                     )
                 })
@@ -112,8 +113,8 @@ fn to_flow_style(value: &YamlValue) -> String {
     }
 }
 
-/// Quotes a text if YAML requires it.
-fn quoted(text: &str) -> String {
+/// Quotes a text, unless YAML is sure to read it unchanged without quotes.
+fn quoted_if_needed(text: &str) -> String {
     let needs_no_quotes = |c: char| c.is_ascii_alphanumeric() || "._/%-".contains(c);
     let may_stay_unquoted = text.starts_with(|c: char| c.is_ascii_alphanumeric() || c == '/')
         && text.chars().all(needs_no_quotes)

@@ -37,8 +37,8 @@ const LISTED_MAX: usize = 16384;
 /// How long a member may be silent while it works on a request.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The timeout for a member's reply to `ListUpstreamsDown`. `darter status --cluster` does not wait
-/// longer than this for a member's report either.
+/// The timeout for a member's reply to `ListUpstreamsDown`. `darter status --cluster` waits equally
+/// long for each member's status.
 const UPSTREAMS_DOWN_TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// The longest time between two reports of an unpack's state. The reports also serve as a
@@ -46,36 +46,38 @@ const UPSTREAMS_DOWN_TIMEOUT: Duration = Duration::from_millis(1500);
 const PROGRESS_INTERVAL: Duration = times::BACKOFF;
 
 /// The request that follows `OpeningFrame::Images`, the first frame of a stream about images.
-/// Variants are only ever added at the end. The crate `darter_facts` sends `Facts`, `SelectFacts`,
-/// `Probe` and `LoginKeys` with an enum of its own, in which these variants must have the same
-/// positions.
+///
+/// A variant is encoded by its position, so new ones are only ever added at the end. The crate
+/// `darter_facts` sends `Facts`, `SelectFacts`, `Probe` and `LoginKeys` with an enum of its own, in
+/// which these variants must have the same positions.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum ImageRequest {
-    /// Requests an image on the receiver's node: the one that has this tag, or that contains a
-    /// manifest or blob with this digest. The reply is an `Option<Image>`.
+    /// Asks the receiver to look for an image on its own node. A name with a tag finds the image of
+    /// that tag. A name with a digest finds the image that contains this manifest or blob. The
+    /// reply is an `Option<Image>`.
     FindLocally(ImageName),
     /// Asks the receiver, as the home of the image's name, to search the whole cluster. The reply
     /// is an `Option<Image>`.
     FindInCluster(ImageName),
     /// Requests the receiver's images. The reply is a `Some(ImageSummary)` for each, then `None`.
     List,
-    /// Orders the receiver to keep an image. The reply is `None` once a second as a keepalive, then
-    /// `Some(KeepReply)`.
+    /// Orders the receiver to keep an image. While it works, it sends `None` once a second as a
+    /// keepalive. The reply is a `Some(KeepReply)`.
     Keep(KeepOrder),
     /// Like `List`, but each item is a `Some((ImageSummary, IsKeptByPlatform))`.
     ListPlatforms,
     /// Exchanges facts. The reply is a `FactReply`.
     Facts(FactRequest),
-    /// Orders the receiver to unpack an image. The reply is an `UnpackState` at once and at least
-    /// once a second, until one is final.
+    /// Orders the receiver to unpack an image. It sends an `UnpackState` at once, and then at least
+    /// once a second, until the unpack has ended.
     Unpack(UnpackPlan),
     /// Asks the receiver, as the home of the image's repository, to send `RolloutBegun` to all
     /// members, unless it has just done so. The reply is `false` if the home's configuration does
     /// not set `unpack` for the repository.
     BroadcastRollout(UnpackPlan),
     /// Tells the receiver that a rolling update of pods to this image has begun, so that it can
-    /// unpack the image ahead of its own pull. The reply is whether the receiver's configuration
-    /// sets `unpack` for the repository, and the receiver did not know of the update yet.
+    /// unpack the image ahead of its own pull. The reply is `true` if the update is new to the
+    /// receiver, and its configuration sets `unpack` for the repository.
     RolloutBegun(UnpackPlan),
     /// Requests the upstreams that are down for the receiver. The reply is a `Vec<DownUpstream>`.
     ListUpstreamsDown,
@@ -103,9 +105,9 @@ pub(crate) enum ImageRequest {
 pub(crate) enum KeepReply {
     /// The member has carried out the order.
     Done,
-    /// The order is void, because the member has a later order for the image's name. A rule's order
-    /// is also void if the member has an operator's order that outranks it, or already has as many
-    /// later images as the rule keeps.
+    /// The order is void, because the member has a newer order for the image's name. A rule's order
+    /// is also void if the member has an operator's order for the same image. And a rule keeps only
+    /// a repository's few newest images, so its order for an older image is void too.
     Superseded,
     /// The member has no space, can store no further orders, or could not fetch the blobs. A rule's
     /// order also fails if the member's own `keep` setting differs from that rule.
@@ -217,6 +219,7 @@ pub(crate) async fn request_unpack(
         match timeout(REPLY_TIMEOUT, stream.receive::<UnpackState>()).await {
             Ok(Ok(Some(state))) if state.has_ended() => return state.with_sanitized_reason(),
             Ok(Ok(Some(state))) => report(state),
+            // The member has closed the stream without a reply, so it does not know the request.
             Ok(Ok(None)) if !has_answered => {
                 return UnpackState::Skipped("an earlier release runs there".to_owned());
             }
@@ -237,8 +240,8 @@ pub(crate) async fn send_list<T: Serialize + Sync>(
     stream.send_last(&None::<T>).await
 }
 
-/// Answers [`ImageRequest::Keep`]. The work continues if the sender dies, because this node may
-/// have to keep the image in the sender's place.
+/// Answers [`ImageRequest::Keep`]. `work` carries out the order. It continues if the sender dies,
+/// because the sender may have kept the image, and this node then has to replace it.
 pub(crate) async fn send_when_done(
     mut stream: PeerStream,
     work: impl Future<Output = KeepReply>,
@@ -252,7 +255,8 @@ pub(crate) async fn send_when_done(
     sent
 }
 
-/// Answers [`ImageRequest::Unpack`]. `work` is cancelled if the sender stops listening.
+/// Answers [`ImageRequest::Unpack`]. `work` does the unpack, and `states` has its progress. `work`
+/// is cancelled if the member that has sent the request stops listening.
 pub(crate) async fn send_progress(
     mut stream: PeerStream,
     mut states: watch::Receiver<UnpackState>,

@@ -29,8 +29,8 @@ use super::problem::{
 use super::setup::{ALL_REGISTRIES_LABEL, RuntimePlan, RuntimeSetup};
 use super::{containerd, docker, restart};
 
-/// How long the runtime's requests may take to arrive. The test ends earlier once all have arrived,
-/// or all its pulls have failed.
+/// How long the runtime's requests may take to arrive. The test ends earlier once all its pulls
+/// have ended. For containerd, it also ends once each registry's request has arrived.
 const TEST_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -40,10 +40,10 @@ pub(super) struct ConnectionTestResult {
     /// Whether the test has run, whatever its outcome. If so, the remedies in `problems` are all
     /// that the operator still has to do to connect the runtime.
     pub(super) is_tested: bool,
-    /// Whether the test was left out, because nothing could report the runtime's requests.
+    /// Whether the test was left out for the reason `NoTestReason::Unobservable`.
     pub(super) was_skipped_as_unobservable: bool,
-    /// A line for the operator. It names the connected registries, or says why nothing could report
-    /// the runtime's requests.
+    /// A line for the operator. It names the connected registries, or says why the runtime's
+    /// requests could not be observed.
     pub(super) summary: Option<String>,
     /// The registries that are not connected yet, by likely cause.
     pub(super) problems: Vec<Problem>,
@@ -97,9 +97,11 @@ pub(super) async fn test(setup: &RuntimeSetup<'_>, plan: &RuntimePlan) -> Connec
         }
         Err(NoTestReason::NoRuntime) => {}
     }
-    // A registry that has failed the test counts as connected once the agent later sees this
-    // evidence. containerd's CRI plugin reads its settings only at its start. A request before
-    // containerd's next start may come from `ctr` or nerdctl, and so proves nothing.
+    // The problems are saved for the agent's health checks. The agent reports an unconnected
+    // registry until it sees `evidence` that the runtime pulls from that registry through it.
+    //
+    // containerd's CRI plugin reads its settings only at its start. So after a failed test, a
+    // request before containerd's next start proves nothing: it may come from `ctr` or nerdctl.
     let evidence = if result.is_tested && runtime == Runtime::Containerd && !setup.is_in_pod {
         ConnectionEvidence::after_restart(containerd::socket(setup))
     } else {
@@ -131,6 +133,7 @@ pub(super) async fn test(setup: &RuntimeSetup<'_>, plan: &RuntimePlan) -> Connec
     result
 }
 
+/// Returns the problem to report if `error` has kept the test from running.
 fn untestable_problem(setup: &RuntimeSetup<'_>, error: &anyhow::Error) -> Problem {
     let runtime = setup.runtime();
     let remedy = if error.is::<CriOff>() {
@@ -150,7 +153,7 @@ fn untestable_problem(setup: &RuntimeSetup<'_>, error: &anyhow::Error) -> Proble
 fn hosts_to_test(setup: &RuntimeSetup<'_>, plan: &RuntimePlan) -> Vec<HostPort> {
     let mut hosts = setup.registries.clone();
     // In an image's name, a runtime reads a host without a dot or a port as a user name at Docker
-    // Hub, unless it is `localhost`. So no image can name such a host.
+    // Hub, unless it is `localhost`. So no image can name such a host, and it cannot be tested.
     hosts.retain(|host| registry_name(host).contains(['.', ':']) || host.host == "localhost");
     // One made-up host stands for all registries that `setup.registries` does not list.
     if setup.includes_unnamed_registries && !plan.skips_unnamed_registries {
@@ -167,12 +170,14 @@ struct Observations {
 }
 
 enum NoTestReason {
-    /// `--root` names a directory in which no runtime can be reached, or the host has no podman but
-    /// only clients that share its configuration files, such as skopeo.
+    /// There is no runtime to test, which is no fault in two cases. Either `--root` names a
+    /// directory other than `/`, and no runtime is found there. Or podman is not installed, and its
+    /// configuration files are meant for other clients that read them, such as skopeo.
     NoRuntime,
-    /// In a pod, neither this process nor an agent can report requests: the agent that still runs
-    /// on the node is of release 0.4.0, or the ports have TLS and no agent runs yet. That is no
-    /// sign of a fault.
+    /// This process is the init container of an agent's pod, and nobody can tell it which requests
+    /// arrive at the agent's ports. Either an agent of release 0.4.0, which does not report them,
+    /// still has the ports. Or no agent runs yet, and this process cannot listen in its place,
+    /// because the ports use TLS. Neither is a sign of a fault.
     Unobservable(anyhow::Error),
     /// The runtime or the agent does not respond.
     NoResponse(anyhow::Error),
@@ -183,8 +188,8 @@ async fn run_test(
     hosts: &[HostPort],
 ) -> Result<Observations, NoTestReason> {
     let api = RuntimeApi::find(setup);
-    let must_be_running = setup.root.is_host() && setup.runtime() != Runtime::Podman;
-    if !api.exists() && !must_be_running {
+    let is_runtime_expected = setup.root.is_host() && setup.runtime() != Runtime::Podman;
+    if !api.exists() && !is_runtime_expected {
         return Err(NoTestReason::NoRuntime);
     }
     let observer_error = |error| {
@@ -215,12 +220,12 @@ async fn run_test(
         let have_all_arrived = hosts
             .iter()
             .all(|host| requested_registries.contains(&host.image_name_host()));
-        // Leaving the loop cancels the remaining pulls, and only containerd's are cancelled early.
-        // The other runtimes send further requests, which a token service may refuse. Those
-        // requests must arrive before `Observer::finish`, which makes the agent forget such
-        // refusals.
-        let may_cancel = have_all_arrived && setup.args.runtime == RuntimeKind::Containerd;
-        if may_cancel || pulls.is_empty() || Instant::now() > deadline {
+        // The agent must not mistake a registry's 401 in the test for the refusal of a private
+        // image. So `Observer::finish` makes it forget those responses, and no further 401 may
+        // follow. Runtimes other than containerd go on to send requests that may get one, so the
+        // test waits for their pulls to end.
+        let may_cancel_pulls = have_all_arrived && setup.args.runtime == RuntimeKind::Containerd;
+        if may_cancel_pulls || pulls.is_empty() || Instant::now() > deadline {
             break requested_registries;
         }
     };

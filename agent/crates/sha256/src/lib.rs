@@ -9,7 +9,7 @@
 //! piece, and can work on its eight *slices* at once. The digest of the whole blob then
 //! [skips](Sha256::advance_by_midstates) from piece to piece, without hashing the bytes again.
 //!
-//! States that come from a peer need not be trusted. A piece is skipped only if this node has
+//! Wrong states from a peer cannot falsify the digest. A piece is skipped only if this node has
 //! hashed its bytes starting from exactly the state that the running digest has reached. The result
 //! is therefore always the true SHA-256 of the bytes.
 

@@ -14,8 +14,8 @@ use darter_tracker::TaskId;
 
 use super::context::Store;
 
-/// The owner of the kept images. The other owners are the names of the entries of the `hold` list,
-/// which are not empty.
+/// The owner's name for the kept images. Each other owner has the name of its entry in the `hold`
+/// list, which is never empty, so the names cannot collide.
 const KEPT_IMAGES_OWNER: &str = "";
 
 impl Store {

@@ -1,11 +1,12 @@
-//! One revision of a model: the complete list of its selected files, with their sizes and digests.
+//! One revision of a model: the list of all files that the user's `include` and `exclude` patterns
+//! select, with their sizes and digests.
 //!
 //! `darter get` and `darter preheat` download a [`Revision`], and so does the agent for each model
 //! in its configuration's `hold` list. The three differ only in how they send a request, and in
 //! where they put the bytes.
 //!
-//! - `listing` reads a revision from a model hub's list of files, its *listing*. Nothing else here
-//!   depends on the kind of upstream.
+//! - `listing` reads a revision from a model hub's list of files, its *listing*. No other part of
+//!   this module depends on the kind of upstream.
 //! - `formats` notices if a revision has the model's weights in several file formats.
 //! - `rate_limit` waits for the end of a rate limit.
 
@@ -32,6 +33,7 @@ use crate::get::name;
 /// The most files that a listing may have, before patterns select from it.
 pub const FILES_MAX: usize = 100_000;
 
+/// The most components that a file's path may have. A revision with a deeper path is rejected.
 const PATH_COMPONENTS_MAX: usize = 64;
 
 /// The files of one version of a model, which are downloaded together.
@@ -132,7 +134,7 @@ impl PatternArgs {
     ///
     /// # Errors
     /// Returns a message for the user if there are too many patterns, or if there are any although
-    /// the command does not fetch a model.
+    /// `is_model` says that the command fetches something other than a model.
     pub fn patterns(&self, is_model: bool) -> Result<FilePatterns, String> {
         let patterns = FilePatterns::new(self.include.clone(), self.exclude.clone())?;
         if !is_model && !patterns.is_empty() {
@@ -207,7 +209,8 @@ impl Revision {
 }
 
 impl RevisionFile {
-    /// Compares what is known about a download with the listing.
+    /// Compares a download of this file with the listing. A length or digest that is unknown on
+    /// either side is not compared.
     ///
     /// # Errors
     /// Fails if the download's `length` or `digest` differs from the listed one.

@@ -15,22 +15,24 @@ use super::credential_hash::CredentialHash;
 use super::request::UpstreamRequest;
 use super::target::UpstreamTarget;
 
-/// How long a target is reused. A target is often a signed URL, which usually lasts longer. If a
-/// target refuses a request, the upstream is asked again.
+/// How long a target is reused. A target is often a signed URL, which is usually valid for longer
+/// than this. If a target refuses a request, the upstream is asked again.
 const TARGET_TTL: Duration = Duration::from_secs(600);
 
 /// Maximum number of cached targets. Beyond this, the least recently used is evicted.
 const TARGETS_MAX: NonZeroUsize = NonZeroUsize::new(1024).unwrap();
 
 /// The URL, the client's credentials, and whether the request may follow a redirect from HTTPS to
-/// plain HTTP. A request that may not must never get a target that was reached that way.
+/// plain HTTP. The flag keeps a target that was reached through such a redirect from being reused
+/// by a request that forbids it.
 type RedirectKey = (String, CredentialHash, bool);
 
 /// The cached redirect targets.
 pub(super) struct RedirectCache {
     /// Each target, and when the upstream redirected to it.
     targets: Expiring<RedirectKey, (UpstreamTarget, Instant)>,
-    /// Each cell is set once the first request for its key has finished.
+    /// The state of `run_if_first`. Each cell is set once the first request for its key has
+    /// finished.
     first_requests: LruTable<RedirectKey, Arc<OnceCell<()>>, { TARGETS_MAX.get() }>,
 }
 
@@ -43,7 +45,9 @@ impl RedirectCache {
     }
 
     /// Runs `send` if this is the first call for this client and URL. Any later call waits until
-    /// the first has finished, and returns `None` without running its `send`.
+    /// the first has finished, and returns `None` without running its `send`. Of many
+    /// requests that start together, only one thus asks the upstream, and the others can use the
+    /// target that it has cached.
     pub(super) async fn run_if_first<T>(
         &self,
         request: &UpstreamRequest,

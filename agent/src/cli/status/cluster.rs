@@ -22,16 +22,17 @@ use crate::cli::words::{json_name, table};
 use crate::rollout::problems::PodProblem;
 
 /// The problem that is shown for a node that does not answer.
-const SILENT: &str = "no answer. If the agent runs, `darter status` on that node names the cause";
+const SILENT_NODE_PROBLEM: &str =
+    "no answer. If the agent runs, `darter status` on that node names the cause";
 
-/// How long the status waits for the list of images. The agent waits as long for each node's
-/// `NodeReport`.
+/// How long the status waits for the list of images. The agent has the same timeout for each
+/// node's `NodeReport`.
 const IMAGES_TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// The most nodes that the table has without `--verbose`. Nodes with problems come first.
 const ROWS_MAX: usize = 20;
 
-/// Returns the status of the cluster.
+/// Returns the status of the cluster. `pods` has the problems of the agents' pods on Kubernetes.
 pub(super) async fn view(args: &StatusArgs, pods: &PodProblems) -> anyhow::Result<StatusView> {
     let agent = &args.agent;
     // Listing the images costs each member several requests, which is too much for each refresh of
@@ -61,9 +62,9 @@ pub(super) async fn view(args: &StatusArgs, pods: &PodProblems) -> anyhow::Resul
     })
 }
 
-/// Returns a note that names the healthy nodes that have downloaded nothing. A node without a
-/// connected runtime fails no check, because it may serve only models, so without the note it would
-/// look like any other node.
+/// Returns a note that names the healthy nodes that have downloaded nothing. If a node's container
+/// runtime does not pull through the agent, no health check need fail, because the agent may be
+/// there only for models. Without the note, that node would look like any other.
 fn unused_nodes_note(nodes: &[NodeView]) -> Option<String> {
     let is_unused = |node: &&NodeView| {
         let report = &node.report;
@@ -153,9 +154,9 @@ fn overview(nodes: &[NodeView], is_verbose: bool) -> String {
     );
     let cross_zone_bytes = nodes.iter().filter_map(|node| node.cross_zone_bytes);
     if let Some(line) = cross_zone_line(cross_zone_bytes.fold(0, u64::saturating_add)) {
-        // A silent node, or one of an earlier release, has not sent its figure.
-        let is_complete = nodes.iter().all(|node| node.cross_zone_bytes.is_some());
-        let prefix = if is_complete { "" } else { "At least " };
+        // The sum lacks the bytes of nodes that are silent or run an earlier release.
+        let is_sum_complete = nodes.iter().all(|node| node.cross_zone_bytes.is_some());
+        let prefix = if is_sum_complete { "" } else { "At least " };
         let _ = writeln!(text, "{prefix}{line}");
     }
     text.push('\n');
@@ -241,7 +242,7 @@ fn nodes_by_problem(nodes: &[NodeView]) -> BTreeMap<String, Vec<String>> {
                 sanitized_and_indented(&check.message)
             )
         };
-        let silence = (node.state == NodeCondition::Silent).then(|| SILENT.to_owned());
+        let silence = (node.state == NodeCondition::Silent).then(|| SILENT_NODE_PROBLEM.to_owned());
         for problem in node.report.problems.iter().map(line).chain(silence) {
             names_by_problem
                 .entry(problem)
@@ -294,7 +295,7 @@ mod tests {
         add_pod_problems(&mut nodes, &problems.into());
         let is_verbose = false;
         let text = overview(&nodes, is_verbose);
-        assert!(!text.contains(SILENT), "{text}");
+        assert!(!text.contains(SILENT_NODE_PROBLEM), "{text}");
         for line in ["1 of 4 nodes", "[-]b, c, d: pod crashes"] {
             assert!(text.contains(line), "{text}");
         }
@@ -333,7 +334,8 @@ mod tests {
         let is_verbose = false;
         let text = overview(&[silent, failing("a"), failing("b")], is_verbose);
         let problems = format!(
-            "0 of 3 nodes are well.\n[-]a, b: cache is\n    full\n[-]10.0.0.9:8002: {SILENT}\n\
+            "0 of 3 nodes are well.\n[-]a, b: cache is\n    full\n\
+             [-]10.0.0.9:8002: {SILENT_NODE_PROBLEM}\n\
              r.example is down, since 12:00: 503 (seen by a, b)\n"
         );
         assert!(text.starts_with(&problems), "{text}");

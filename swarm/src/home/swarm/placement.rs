@@ -8,8 +8,9 @@ use crate::home::introductions::Zone;
 
 impl Swarm {
     /// Moves `node` into `zone`, adding it to the swarm if it is new, and cancels the imports that
-    /// are assigned to it. Each zone counts the holders of each piece, and the caller must ensure
-    /// that no zone counts `node` at this point.
+    /// are assigned to it. Each zone counts how many of its members have each piece, and this
+    /// function does not update those counts. So the caller must first remove the pieces of `node`
+    /// from them.
     pub(super) fn add_to_zone(&mut self, node: NodeId, zone: Zone) -> &mut MemberState {
         let member = self.members.entry(node).or_default();
         self.zones.remove_member(node, member.zone);
@@ -33,7 +34,7 @@ impl Swarm {
         for piece in pieces {
             self.zones.add_holder(zone, piece);
         }
-        // Neighbours share a zone, so the member starts again without any.
+        // Neighbours share a zone, so the member loses its neighbours, and is listed anew.
         self.introductions.remove(node);
         // `sort_key` is the member's place in the random order from which neighbours are drawn.
         let sort_key = rng.random();

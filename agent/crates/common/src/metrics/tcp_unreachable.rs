@@ -15,8 +15,8 @@ const ADDRESSES_MAX: usize = 1024;
 pub struct TcpUnreachable(Mutex<BTreeSet<SocketAddr>>);
 
 impl TcpUnreachable {
-    /// Records whether a probe has connected to a peer. The transport also sets `has_connected`
-    /// when it stops probing a peer, so that the peer is no longer reported.
+    /// Records whether a probe has connected to a peer. When the transport stops probing a peer, it
+    /// passes `true` even if no probe has connected, so that the peer is no longer reported.
     pub fn record_attempt(&self, peer: SocketAddr, has_connected: bool) {
         let mut unreachable = lock(&self.0);
         if has_connected {

@@ -13,8 +13,8 @@ use crate::gossip::view::AgentView;
 use crate::messages::{tracker_by_messages, unreachable_home_error};
 use crate::peer;
 
-/// The timeout after which the stream of an unanswered call is closed. The `Node` gives up on the
-/// call earlier.
+/// The timeout after which the stream of an unanswered call is closed. It only frees the stream,
+/// because the `Node` has given up on the call before then.
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A call for which this node is itself the home, with the channel for its reply.
@@ -23,13 +23,13 @@ pub(super) type CallToOwnHome = (Call, oneshot::Sender<Reply>);
 /// The [`darter_tracker::Tracker`] that sends calls to other members.
 pub(super) struct WireTracker {
     pub(super) view: Arc<AgentView>,
-    /// The queue for the calls whose home is this node. The node's loop empties this queue each
-    /// time that it has started a call.
+    /// The queue for the calls whose home is this node. It does not fill up, because the node's
+    /// loop takes each such call out right after starting it.
     pub(super) own_home: mpsc::Sender<CallToOwnHome>,
 }
 
 impl WireTracker {
-    /// Sends any call to a home, and returns its reply.
+    /// Sends a call of any kind to a home, and returns the home's reply.
     pub(super) async fn call(&self, home: NodeId, call: Call) -> Result<Reply, TrackerError> {
         if home == self.view.me {
             let (reply_sender, reply) = oneshot::channel();

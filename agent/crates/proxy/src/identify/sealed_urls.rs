@@ -6,8 +6,8 @@
 //! <https://github.com/ollama/ollama/blob/v0.5.7/server/download.go>
 //!
 //! A sealed URL gives those range requests the credentials of the request that got the `Location`,
-//! for that blob's URL only. The registry authorizes a range request like any other. Only this
-//! agent, and the agents that replace it, have the key that decrypts the credentials.
+//! for that blob's URL only. The registry still decides whether these credentials may read the
+//! blob. Only this agent, and the agents that replace it, have the key that decrypts them.
 
 use std::time::Duration;
 
@@ -20,9 +20,9 @@ use http::{HeaderMap, Uri};
 use crate::client_request::ClientRequest;
 use crate::seal::SealKey;
 
-/// The start of the query parameter with the sealed credentials. It is always a URL's last
-/// parameter.
-const PARAMETER: &str = "darter-ticket=";
+/// The start of the query parameter with the sealed credentials. That parameter always comes last
+/// in a URL.
+const PARAMETER_PREFIX: &str = "darter-ticket=";
 
 /// How long a sealed URL is valid. It serves one download, which may have hundreds of gigabytes.
 const SEALED_URL_TTL: Duration = Duration::from_secs(24 * 3600);
@@ -48,8 +48,8 @@ impl SealedUrls {
             return None;
         }
         let path = client_request.requested_url.path_and_query()?.as_str();
-        // These headers include the delegation: the credentials with which the agent signs in for
-        // the client.
+        // If the agent signs in for the client, these headers also encode that delegation, so it is
+        // sealed too.
         let mut credentials = client_request
             .upstream_request
             .headers_to_hash_or_seal()
@@ -61,7 +61,7 @@ impl SealedUrls {
         let separator = if path.contains('?') { '&' } else { '?' };
         let upstream_url = client_request.url().to_string();
         let sealed = self.key.seal(&credentials, &upstream_url, SEALED_URL_TTL)?;
-        Some(format!("{path}{separator}{PARAMETER}{sealed}"))
+        Some(format!("{path}{separator}{PARAMETER_PREFIX}{sealed}"))
     }
 
     /// Decrypts credentials. Returns `None` unless this node has sealed them for `url` and they are
@@ -73,7 +73,10 @@ impl SealedUrls {
 
 /// Removes the parameter with the sealed credentials from a URL, and returns its value.
 pub(super) fn take_credentials(url: &mut Uri) -> Option<String> {
-    let (before_parameter, sealed) = url.path_and_query()?.as_str().rsplit_once(PARAMETER)?;
+    let (before_parameter, sealed) = url
+        .path_and_query()?
+        .as_str()
+        .rsplit_once(PARAMETER_PREFIX)?;
     let mut parts = url.clone().into_parts();
     let sealed = sealed.to_owned();
     parts.path_and_query = Some(before_parameter.strip_suffix(['?', '&'])?.parse().ok()?);
@@ -89,7 +92,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn sealed_credentials_are_valid_for_one_url_and_key_and_day() {
         let headers = [("authorization", "Basic a"), ("x-a", "1"), ("x-a", "")];
-        // `origin` builds an `UpstreamRequest`.
+        // `darter_testing::origin` builds an `UpstreamRequest` from a URL and headers.
         let [request, other_request] =
             ["https://r/a", "https://r/b"].map(|url| darter_testing::origin(url, &headers));
         let urls = SealedUrls::new([1; 32]);

@@ -21,8 +21,8 @@ use crate::adapter::Services;
 use crate::authorize::{IdentityProof, OutageIdentity, Repository};
 use crate::outage::RouteInfo;
 
-/// How long a refused client waits for the test of its password, which is repeated while the
-/// registry is down.
+/// How long a client waits for the test of its password. While the registry is down, the test is
+/// repeated until this time is over.
 const TEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The delay before a test is repeated.
@@ -53,19 +53,20 @@ impl PasswordTest {
 /// The reason to test a password.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum PasswordTestReason {
-    /// The password has got a 401, and counts as wrong unless it passes the test.
+    /// A request with the password has received a 401. The password counts as wrong unless it
+    /// passes the test, so also if the test has no result.
     Rejected,
-    /// The password has got less access than expected, and counts as wrong only if it fails the
-    /// test.
+    /// The password may only lack a permission, as after a 403. It counts as wrong only if it fails
+    /// the test.
     Restricted,
 }
 
-/// Revokes the grants of `identity`, which stands for a client's credentials, for the whole
-/// registry if its password is wrong.
+/// If a client's password is wrong, revokes its grants for the whole registry of `repository`.
+/// `identity` names the client's credentials.
 ///
-/// Only a password that the registry has accepted before is tested. One that was never valid thus
-/// causes no further failed sign-in. `test` is `None` if the password cannot be tested. If no test
-/// runs, or it has no result, `reason` alone decides.
+/// A password is tested only if the registry has accepted it before. A password that was never
+/// valid thus causes no further failed sign-in. `test` is `None` if the password cannot be tested.
+/// If no test runs, or the test has no result, `reason` alone decides.
 pub(super) async fn revoke_if_wrong(
     services: &Services,
     repository: &Repository,
@@ -74,6 +75,7 @@ pub(super) async fn revoke_if_wrong(
     test: Option<PasswordTest>,
 ) {
     let registry = repository.registry_root();
+    // If stale responses are forbidden, no grant gives access in an outage, so no test is needed.
     if identity.password_hash().is_none() || !registry.allows_stale() {
         return;
     }
@@ -98,8 +100,8 @@ pub(super) async fn revoke_if_wrong(
     }
 }
 
-/// Tests a client's password after a 401 with this challenge, and revokes its grants if it is
-/// wrong.
+/// Tests a client's password after a 401, and revokes its grants if it is wrong. `challenge` has
+/// the headers of that 401.
 pub(super) async fn test_after_challenge(
     services: &Services,
     route_info: &RouteInfo,
@@ -118,8 +120,8 @@ pub(super) async fn test_after_challenge(
     };
     let realm = token::url_without_scope(challenge);
     if realm.is_some() {
-        // The client's other credentials are meant for the registry alone, and not for its token
-        // service.
+        // Credentials in other headers, such as a gateway's API key, are meant for the registry
+        // alone, and not for its token service.
         retain_headers(&mut headers, |name| name == AUTHORIZATION);
     }
     // Without a token service, the password is tested at the registry's root (`/v2/`).
@@ -150,7 +152,8 @@ pub(super) fn delegation_behind_token(
     let key = (registry.clone(), request.principal().identity);
     let (url, sealed) = request.state.sealed_passwords.get(&key)?;
     let mut delegated = request.client_request.upstream_request.clone();
-    // The stored password is sealed in the same format as a substitute token.
+    // The stored password is sealed in the same format as a substitute token, so the same function
+    // decrypts it.
     delegated.delegate(
         request
             .services
@@ -177,12 +180,14 @@ pub(super) async fn with_only_accepted_password(request: &RegistryRequest<'_>) -
     stripped
 }
 
-/// Returns the client's request with its password, if the registry has accepted that password
-/// before, or accepts it in a test now.
+/// Returns a copy of the client's request that carries the client's password, even if the client
+/// has sent a token. Returns `None` unless the registry has accepted that password before, or
+/// accepts it in a test now.
 async fn with_accepted_password(request: &RegistryRequest<'_>) -> Option<UpstreamRequest> {
     let contacted_server = &request.client_request.contacted_server;
     let principal = request.principal();
     let registry = request.repository.registry_root();
+    // `proof` is the kind of credentials with which the request shows who its client is.
     let with_password = match principal.proof {
         IdentityProof::Password | IdentityProof::Delegated { .. } => {
             request.client_request.upstream_request.clone()
@@ -256,6 +261,7 @@ async fn run_test(
         }
     };
     retain_only_credentials(&mut test.headers);
+    // A server that does not demand a password for this URL cannot show whether one is right.
     if test.may_ignore_password && status_with(HeaderMap::new()).await != StatusCode::UNAUTHORIZED {
         return None;
     }
