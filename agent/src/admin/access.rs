@@ -21,9 +21,9 @@ use darter_proxy::clients::is_loopback;
 use http::header::AUTHORIZATION;
 use http::{HeaderMap, StatusCode};
 
-/// The paths that the kubelet and the Harbor registry probe. They reveal no details to a client
-/// that the table's last row would refuse. The kubelet's probes send no credentials, and the
-/// kubelet kills an agent that refuses those probes.
+/// The paths that the kubelet and the Harbor registry probe. They are public because the kubelet's
+/// probes send no credentials, and the kubelet kills an agent that refuses them. Their responses
+/// have details only for a client that passes `check_even_if_public`.
 const PUBLIC_PATHS: [&str; 4] = [
     "/livez",
     "/readyz",
@@ -49,7 +49,7 @@ pub struct AdminAccess {
 pub(super) struct AdminClientAddresses {
     /// The address that the client connected from.
     pub(super) address: SocketAddr,
-    /// The local address that the client connected to.
+    /// The address of this host that the client connected to.
     pub(super) local_ip: IpAddr,
 }
 
@@ -110,9 +110,9 @@ impl AdminAccess {
         // attack.
         let may_be_rebinding =
             is_same_host && !self.allowed_host_names.is_host_header_allowed(headers);
-        // For public metrics, the host name is checked only over loopback. At the host's other
-        // addresses, remote clients may read them under any name, so the check would protect
-        // nothing.
+        // For public metrics, the host name is checked only over loopback. At this host's other
+        // addresses, remote clients may read the metrics with any `Host` header, so the check would
+        // protect nothing.
         if path == METRICS_PATH && self.public_metrics && !(is_loopback_client && may_be_rebinding)
         {
             return Ok(());

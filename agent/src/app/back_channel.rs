@@ -5,8 +5,8 @@
 //! The channel is an unnamed socket pair, which each agent passes to its successor. A retired agent
 //! keeps only the sending end. To open a connection, it creates another socket pair and sends one
 //! end through the channel, with one byte, the connection's *kind*, that says what the connection
-//! is for. Connections wait in the kernel during a hot restart, and fail once no agent has the
-//! receiving end.
+//! is for. During a hot restart, new connections queue in the channel until the next agent accepts
+//! them. Connecting fails once no agent has the receiving end.
 
 use std::io;
 use std::os::fd::{AsFd as _, BorrowedFd, OwnedFd};
@@ -119,15 +119,16 @@ async fn receive_fact(connection: UnixStream, facts: Arc<FactStore>) {
 /// Counts a retired agent as one running transfer until it closes `connection`, so that this agent
 /// does not stop before the retired one.
 async fn count_as_transfer(mut connection: UnixStream, transfers: Transfers) {
-    // A `TransferPurpose` names a transfer's client and URL, and this transfer has neither.
+    // A `TransferPurpose` is derived from a transfer's client and URL, and this transfer has
+    // neither.
     let _transfer = transfers.begin(TransferPurpose::default());
     // The retired agent never writes to `connection`, so a read ends only when it closes.
     let closed = transfers
         .stopping
         .run_until_cancelled(connection.read_u8())
         .await;
-    // `None` means that this agent is stopping. It tells the retired agent to stop too, and waits
-    // for it.
+    // `None` means that this agent is stopping. One byte, of any value, tells the retired agent to
+    // stop too. This agent then waits until the retired one closes the connection.
     if closed.is_none() && connection.write_u8(0).await.is_ok() {
         let _closed = connection.read_u8().await;
     }

@@ -1,7 +1,7 @@
 //! `darter status`, `peers` and `tasks`: show the state of a running agent as text or JSON.
 //!
-//! `node` has the status of one node, and `cluster` that of all. `pods` finds the agents' pods that
-//! fail or cannot start on Kubernetes.
+//! The module `node` builds the status of one node, and `cluster` that of all nodes. The module
+//! `pods` finds the agents' pods that fail or cannot start on Kubernetes.
 
 mod cluster;
 mod node;
@@ -73,8 +73,9 @@ pub async fn status(args: &StatusArgs) -> anyhow::Result<ExitCode> {
         } else {
             node::view(args, &pod_problems).await?
         };
-        // The empty list of names selects all entries of the node's hold. The call fails if there
-        // are none. `freshness` is only for commands that wait for an entry.
+        // The empty list of names selects all images and models in the node's hold. The call fails
+        // if the hold is empty. Only commands that wait for an entry to be downloaded pass a
+        // `freshness`.
         let freshness = None;
         if let Ok(entries) = hold::fetch_entries(&args.agent, &[], freshness).await {
             let _ = writeln!(view.text, "\n{}", hold::entries_as_text(&entries));
@@ -158,8 +159,8 @@ pub async fn peers(args: &ListArgs) -> anyhow::Result<ExitCode> {
 
 fn peers_text(members: Vec<MemberView>, traffic: &TrafficTotals) -> String {
     let row = |member: MemberView| {
-        // This is `None` for an entry in the state `silent`, of which only the gossip address is
-        // known.
+        // This is `None` for a bootstrap address at which no member is known. The table shows its
+        // state as `silent`.
         let details_if_known = member.details.as_ref();
         // Gossip has only a number for each zone, and 0 for none. The number is shown if the name
         // is unknown.

@@ -84,7 +84,8 @@ pub async fn untaint(node: &str, key: &str, kubeconfig: Option<&Path>) {
             return;
         }
         let jitter = rand::random();
-        sleep(backoff.failed(jitter)).await;
+        let delay = backoff.failed(jitter);
+        sleep(delay).await;
     }
 }
 
@@ -129,9 +130,9 @@ fn node_requests() -> Request {
     Request::new(v1::Node::url_path(&(), None))
 }
 
-/// Retries until `attempt` succeeds. Warns once, with the message `failed`, if the server keeps
+/// Retries until `attempt` succeeds. Warns once, with `failure_message`, if the server keeps
 /// refusing.
-async fn retry<T, A>(node: &str, failed: &str, attempt: impl Fn() -> A) -> T
+async fn retry<T, A>(node: &str, failure_message: &str, attempt: impl Fn() -> A) -> T
 where
     A: Future<Output = Result<T, RequestError>>,
 {
@@ -151,11 +152,12 @@ where
             || matches!(failure, RequestError::OtherErrorStatus { code: 404, .. });
         refusals += u32::from(is_refusal);
         if is_refusal && refusals == REFUSALS_UNTIL_WARNING {
-            tracing::warn!(node, %failure, "{failed}");
+            tracing::warn!(node, %failure, "{failure_message}");
         } else {
-            tracing::debug!(node, %failure, "{failed}");
+            tracing::debug!(node, %failure, "{failure_message}");
         }
         let jitter = rand::random();
-        sleep(backoff.failed(jitter).max(failure.retry_after())).await;
+        let delay = backoff.failed(jitter).max(failure.retry_after());
+        sleep(delay).await;
     }
 }

@@ -1,9 +1,9 @@
 //! Reachability across address families.
 //!
-//! A member advertises one address, and this host may support only the other family. If the
-//! member's datagrams arrive from an address of a family that this host supports, it is contacted
-//! there, and otherwise not at all. A host must not declare a member dead if it has no means to
-//! contact it.
+//! A member advertises one address, which may be of a family that this host lacks: IPv6 on an
+//! IPv4-only host, for example. If that member's datagrams still arrive, this host contacts it at
+//! their source address. Otherwise this host cannot contact the member, and must not declare it
+//! dead for that. So `retain_members` hides such members from this host's SWIM.
 //!
 //! Firewalls and broken links are not handled here. They are indistinguishable from death.
 

@@ -9,7 +9,7 @@ use crate::task::Action;
 use crate::upload::TurnTicket;
 use crate::wire::{Call, Offer, Reply};
 
-/// Identifies a call to a home or an `OfferSession`, and the response to it.
+/// Pairs a request, which is a `Call` or an `OfferSession`, with its response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct RequestNumber(pub u64);
 
@@ -31,13 +31,13 @@ pub enum NodeMessage {
     OfferAnswer(RequestNumber, Box<SessionAnswer>),
     /// Ends a session.
     SessionEnded {
-        /// Whether the sender still serves the pieces that it offered.
+        /// Whether the node that ends the session still serves the pieces that it has offered.
         serving: bool,
     },
     /// Requests a turn. Carries the number of the task's pieces that the requester has.
     RequestTurn(u32),
-    /// Gives the requester a turn. May suggest a piece that, as far as the sender knows, no other
-    /// member has.
+    /// Gives the requester a turn. May suggest a piece to take, so that different requesters take
+    /// different pieces.
     Turn(TurnTicket, Option<PieceIndex>),
     /// Refuses a `RequestTurn`.
     NoTurn(PeerRefusal),
@@ -66,7 +66,8 @@ pub enum NodeOutput {
         /// The message.
         message: NodeMessage,
     },
-    /// Announce new pieces to neighbours, which pass them to their `Node::handle_have`.
+    /// Announce new pieces to neighbours. On each neighbour, the announcement goes to
+    /// `Node::handle_have`.
     Have {
         /// The recipients.
         peers: Vec<NodeId>,
@@ -81,11 +82,11 @@ pub enum NodeOutput {
     Search {
         /// The task.
         task: TaskId,
-        /// The member whose call has caused the search. It need not be asked.
+        /// The member whose call has caused the search. The search may skip this member.
         caller: NodeId,
     },
-    /// A member has told this node, the task's home, that it has all of the task. If this node is a
-    /// seed, it may then store the blob too.
+    /// A member has reported that it has all of a task whose home is this node. If this node is a
+    /// seed, it may then download and store the blob too.
     MemberCompleted(TaskId, Geometry),
     /// An action that concerns the upstream. Pass its result, if it has one, to the task's
     /// downloader with `Node::with_downloader`.
@@ -103,7 +104,8 @@ pub enum NodeOutput {
     },
     /// A turn is over. Abort its upload, if it has one.
     StopUpload(TurnTicket),
-    /// The response to a call that belongs to no pull (see `Node::track_call_outside_pull`).
+    /// The response to a call that belongs to none of this node's pulls (see
+    /// `Node::track_call_outside_pull`).
     Replied(RequestNumber, Box<Reply>),
 }
 

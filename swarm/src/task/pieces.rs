@@ -21,12 +21,13 @@ pub(super) struct Pieces {
 impl Pieces {
     /// Creates the state in which every missing piece is wanted and none is offered.
     pub(super) fn new(stored: Bitmap) -> Self {
-        let mut missing_and_unrequested = Bitmap::full(stored.pieces());
+        let piece_count = stored.pieces();
+        let mut missing_and_unrequested = Bitmap::full(piece_count);
         missing_and_unrequested.remove_all(&stored);
         Self {
             missing_and_unrequested,
             unwanted: None,
-            offer_counts: vec![0; stored.pieces() as usize],
+            offer_counts: vec![0; piece_count as usize],
             stored,
         }
     }

@@ -1,7 +1,7 @@
-//! Lists the images of all nodes, each with its `forecast`: the prediction of what an outage would
-//! do to it. The list has two sources: each node's inventory of its own images, and the images that
-//! `pulled` finds among the facts. Each member is asked for its images, its tasks and its facts,
-//! and then for the contents of manifests that it has, up to 512 per request.
+//! Lists the images of all nodes, each with its forecast: the prediction of what an outage would do
+//! to it. The list has two sources: each node's inventory of its own images, and the images that
+//! the module `pulled` finds among the facts. Each member is asked for its images, its tasks and
+//! its facts, and then for the contents of manifests that it has, up to 512 per request.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -38,7 +38,7 @@ pub struct ImageListing {
     /// Sorted by name. A tag that refers to different images on different nodes has an entry for
     /// each.
     pub images: Vec<ListedImage>,
-    /// Members that did not reply, or whose release does not support images.
+    /// Members that did not reply, or whose release is too old to list its images.
     pub silent: Vec<SocketAddr>,
     /// The agent's own image, which a new node needs before it can get other images from its peers.
     #[serde(default)]
@@ -52,14 +52,14 @@ pub struct ListedImage {
     pub name: ImageName,
     /// The digest of its manifest or index.
     pub digest: String,
-    /// The size of its manifests and blobs. If the nodes have different platforms of it, the
-    /// largest sum counts.
+    /// The size of its manifests and blobs. If the nodes' copies differ in size, because they have
+    /// different platforms, this is the largest.
     pub bytes: u64,
     /// The number of members, including seeds, that have the whole image. Even if that is zero,
     /// several members may have its blobs between them.
     pub nodes: usize,
-    /// The number of those nodes that keep the image (see `keep`). For an index, the platform with
-    /// the fewest keepers counts.
+    /// The number of those nodes that keep the image (see the module `keep`). For an index, the
+    /// nodes are counted per platform, and this is the lowest count.
     pub kept: usize,
     /// The platforms of an index that the nodes have.
     #[serde(default)]
@@ -76,13 +76,15 @@ struct CopyTotals {
     nodes: NodeOrSelfSet,
     /// Whether a node's inventory has it.
     is_in_inventory: bool,
-    /// The manifests whose blobs the nodes have between them, each with the repository whose
-    /// clients could read those blobs.
+    /// The manifests of which every blob is on some node, each with the repository whose clients
+    /// could read those blobs.
     complete_manifests: BTreeSet<(Scope, Digest)>,
     /// The number of nodes that keep the image and list no platforms for it.
     keepers_without_platform: usize,
     /// The number of keepers of each platform.
     platform_keepers: BTreeMap<String, usize>,
+    /// The details of all copies, merged: every platform's manifest, and the latest time at which
+    /// the image got its name.
     details: CopyDetails,
     /// Whether a member of an earlier release has a copy, and so has sent no details.
     is_on_member_of_old_release: bool,
@@ -101,8 +103,9 @@ impl CopyTotals {
         }
         self.is_on_member_of_old_release |= copy.details.is_none();
         // A member of an earlier release serves every image that it lists, but does not say when
-        // the image got its name. With the earliest possible time, its image loses to any other of
-        // that name.
+        // the image got its name. A name in a shared repository resolves to the image that got it
+        // last. So with the earliest possible time, the name resolves to this image only if no
+        // other has it.
         let details = copy.details.unwrap_or(CopyDetails {
             manifests: BTreeMap::new(),
             named_at_if_shared: Some(SystemTime::UNIX_EPOCH),
@@ -114,6 +117,7 @@ impl CopyTotals {
             .max(details.named_at_if_shared);
     }
 
+    /// Adds what the module `pulled` has found out about the image.
     fn add_pulled(&mut self, image: PulledImage) {
         self.bytes = self.bytes.max(image.bytes);
         self.nodes.extend(image.nodes_with_whole_image);
@@ -124,8 +128,9 @@ impl CopyTotals {
                 // This lists the platform, and counts no keeper for it.
                 self.platform_keepers.entry(platform.clone()).or_default();
             }
-            // A client may have fetched a platform's manifest without its layers. If an inventory
-            // has the image, the forecast should not name that platform as missing.
+            // A client may have fetched a platform's manifest without its layers. The forecast
+            // would name such a platform as unavailable, so it is left out if an inventory has the
+            // image.
             if is_complete || !self.is_in_inventory {
                 self.details.manifests.insert(manifest, platform);
             }
@@ -268,9 +273,9 @@ impl Lister<'_> {
         let shared_images = self.inventory.images(is_shared, any_name).await;
         let shared_names = BTreeSet::from_iter(shared_images.into_iter().map(|image| image.name));
         let mut details = BTreeMap::new();
-        // Unlike `images`, `shown_images` includes the images that the init container of the
-        // agent's pod has found in containerd. Those are not served until a registry has confirmed
-        // them.
+        // Unlike `Inventory::images`, `shown_images` includes the images that the init container of
+        // the agent's pod has found in containerd. Those are not served until a registry has
+        // confirmed them, so they are missing from `shared_names`.
         for image in self.inventory.shown_images().await {
             let Some(root) = image.root() else { continue };
             let mut manifests = BTreeMap::from_iter(
@@ -302,8 +307,8 @@ impl Lister<'_> {
 /// tag's target, or a platform of an index.
 fn add_pulled(totals: &mut Totals, mut pulled: Vec<PulledImage>) {
     // A tag may have moved to an image that no node has. That image gets no line if an inventory
-    // still lists the tag, because the forecast on the line of the tag's previous image covers the
-    // move.
+    // still lists the tag's previous image, because the forecast on that line already says that the
+    // tag has moved. `has_root` says whether any node has the image's top manifest or index.
     let names: BTreeSet<&ImageName> = totals.keys().map(|(name, _)| name).collect();
     pulled.retain(|image| image.has_root || !names.contains(&image.name));
     // The names of the form `REPOSITORY@DIGEST` that another line already covers.
@@ -319,12 +324,13 @@ fn add_pulled(totals: &mut Totals, mut pulled: Vec<PulledImage>) {
     for image in &pulled {
         mark_covered(&image.name, image.root, &image.platforms);
     }
-    // An inventory may list an image under a tag that has moved, or under another tag. Such a line
-    // also gets the data of the pulled images that are named by the line's digest.
-    let mut by_digest = BTreeMap::new();
+    // An inventory may list an image under a tag that has since moved, or that no client has
+    // pulled. No pulled image then has the line's name and digest. So each line also gets the data
+    // of the pulled images named `REPOSITORY@DIGEST` with the line's digest.
+    let mut untagged = BTreeMap::new();
     for image in pulled {
         if image.name.tag().is_none() {
-            by_digest.insert((image.name.clone(), image.scope.clone()), image.clone());
+            untagged.insert((image.name.clone(), image.scope.clone()), image.clone());
         }
         if !covered_names.contains(&image.name) {
             let key = (image.name.clone(), image.root);
@@ -334,8 +340,8 @@ fn add_pulled(totals: &mut Totals, mut pulled: Vec<PulledImage>) {
     for ((name, root), total) in totals.iter_mut() {
         let digest_name = name.with_digest(*root);
         // A `Scope` names a server and a repository. The empty one sorts before all others.
-        let first = (digest_name.clone(), Scope::for_server(""));
-        let in_all_scopes = by_digest.range(first..).map(|(_, image)| image);
+        let first_key = (digest_name.clone(), Scope::for_server(""));
+        let in_all_scopes = untagged.range(first_key..).map(|(_, image)| image);
         for image in in_all_scopes.take_while(|image| image.name == digest_name) {
             total.add_pulled(image.clone());
         }

@@ -1,7 +1,7 @@
 //! The reasons why a node's pulls bypass its agent. The agent cannot see the runtime's files, so
 //! `darter node configure` saves the reasons in the cache directory, where the agent's health
-//! checks read them. Agents of release 0.4.0 read the same file, and ignore each problem's
-//! condition.
+//! checks read them. Agents of release 0.4.0 read the same file, and ignore each problem's field
+//! `condition`.
 //!
 //! A registry is *connected* if the runtime pulls its images through the agent. *The test* is the
 //! connection test in `crate::connection`. It makes the runtime request an image, and checks that
@@ -53,7 +53,7 @@ pub enum Condition {
     NotConnected {
         /// The runtime that was configured.
         runtime: Runtime,
-        /// The registries, as image names spell them.
+        /// The registries, as image names spell them, such as `docker.io`.
         registries: Vec<String>,
         /// What shows that a registry is connected.
         #[serde(default)]
@@ -82,8 +82,8 @@ pub enum ConnectionEvidence {
         /// has restarted since.
         created_at: SystemTime,
     },
-    /// Only passing the test counts. The runtime asks another host before the agent, so a request
-    /// that reaches the agent may just have failed at that host.
+    /// Only passing the test counts. The runtime tries another host first, and the agent only after
+    /// that. So a request may reach the agent only because it has failed at that host.
     Test,
 }
 
@@ -112,8 +112,8 @@ impl Condition {
 }
 
 impl ConnectionEvidence {
-    /// Returns the evidence that consists of a request after the containerd that now listens at
-    /// `socket` has restarted. If the socket cannot be seen, any request counts.
+    /// Returns `RequestAfterRestart` for the containerd that now listens at `socket`. Returns
+    /// `Request` if the socket cannot be seen.
     pub(crate) fn after_restart(socket: PathBuf) -> Self {
         match modified_at(&socket) {
             Some(created_at) => Self::RequestAfterRestart { socket, created_at },
@@ -163,9 +163,9 @@ impl LikelyCause {
 
 impl SavedProblems {
     /// Removes from the problems each registry that has turned out to be connected, and returns
-    /// whether there were any. That takes a request of the runtime for the registry since the file
-    /// was written, which the problem's `ConnectionEvidence` accepts. `trusted_registries` are
-    /// those that the agent's configuration names.
+    /// whether it has removed any. A registry is connected if the runtime has sent a request for it
+    /// since the file was written, and the problem's `ConnectionEvidence` accepts that request.
+    /// `trusted_registries` are those that the agent's configuration names.
     pub fn drop_connected(
         &mut self,
         requests: &[RuntimeRequest],

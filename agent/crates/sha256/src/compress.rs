@@ -24,8 +24,9 @@ macro_rules! avx2_or_sha2 {
     };
 }
 
-/// Returns whether this crate hashes about as fast on this processor as a SHA-256 that is written
-/// in assembly. If not, midstates cost more than they save.
+/// Returns whether this crate hashes about as fast on this processor as the SHA-256 of aws-lc,
+/// which is written in assembly. To use midstates, an agent must hash with this crate. So where
+/// this crate is slower, midstates cost more than they save.
 #[must_use]
 pub fn is_fast_on_this_cpu() -> bool {
     #[cfg(target_arch = "x86_64")]

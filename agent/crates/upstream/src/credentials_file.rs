@@ -2,8 +2,9 @@
 //! registry which the agent asks in place of the one that the client has named. The setting `via`
 //! has its URL.
 //!
-//! The password replaces the client's `Authorization`, but only in GETs and HEADs of a path below
-//! that of `via`, or of the API root (`/v2/`) itself, and only for clients of the registry API.
+//! The password replaces the client's `Authorization` only in GETs and HEADs of the registry API.
+//! The request's path must be the API root (`/v2/`), or lie below the path of `via`. For example,
+//! with `https://cache.example/v2/hub`, the password goes with `/v2/hub/app/manifests/1`.
 
 use std::path::{Path, PathBuf};
 
@@ -71,7 +72,8 @@ impl CredentialsFile {
     /// Returns the hash under which the tokens for this password are cached. No client's headers
     /// have this hash, and it is known without reading the file.
     pub(crate) fn credential_hash(&self) -> CredentialHash {
-        // `with_query` mixes any text into the hash. The path makes the hash unique to this `via`.
+        // `with_query` mixes any text into the hash. The path tells this `via` from others on the
+        // same server.
         CredentialHash::anonymous().with_query(Some(self.via.uri.path()))
     }
 
@@ -171,11 +173,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_password_covers_only_reads_under_the_path_of_via() {
-        let target = |url: &str| UpstreamTarget::new(&url.parse().unwrap(), &[]).unwrap();
+    fn the_password_applies_only_to_the_api_root_and_to_repositories_below_via() {
+        let insecure_hosts = &[];
+        let target =
+            |url: &str| UpstreamTarget::new(&url.parse().unwrap(), insecure_hosts).unwrap();
         let file = CredentialsFile::new(target("https://cache.example/v2/hub"), PathBuf::new());
         for (url, expected_repository) in [
-            ("https://cache.example/v2/", Some("")),
+            ("https://cache.example/v2/", Some(API_ROOT_REPOSITORY)),
             (
                 "https://cache.example:443/v2/hub/library/a/manifests/1",
                 Some("library/a"),

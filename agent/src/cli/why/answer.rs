@@ -1,5 +1,5 @@
-//! The first lines of `darter why`: one statement for each thing that has happened to the name, the
-//! most important first.
+//! The first lines of `darter why`: one statement for each thing that has happened to the queried
+//! name, the most important first.
 //!
 //! The *name* is the image, file or model that the user has asked about. A *rollout* is a group of
 //! its pulls that follow each other without a long gap. A *bypass* is a request that the agent has
@@ -29,7 +29,9 @@ pub(super) struct WhyReport<'a> {
     /// The name to print: the one that the nodes have recorded, or else `queried_name` (see the
     /// function `title`).
     pub(super) title: String,
+    /// The parsed form of `queried_name`.
     pub(super) query: &'a WhyQuery<'a>,
+    /// The nodes' records, as the agent has sent them.
     pub(super) view: &'a WhyView,
     /// The pulls of the latest rollout. Running pulls come first, and then the slowest.
     pub(super) latest_rollout_pulls: Vec<NodePull<'a>>,
@@ -94,8 +96,8 @@ impl<'a> WhyReport<'a> {
     /// Returns the statements. There is at least one.
     pub(super) fn answer(&self) -> Vec<String> {
         let mut incidents = Vec::from_iter(self.incidents());
-        // A bypass of under 1 % of the pulled bytes is left out, because the small files of every
-        // model bypass the swarm.
+        // A bypass of under 1 % of the pulled bytes is left out. The small files of every model
+        // bypass the swarm, so such a bypass is normal.
         let negligible_bytes = self.sum_over_rollout(|pull| pull.bytes) / 100;
         incidents.retain(|(incident, occurrences)| {
             !incident.is_bypass() || occurrences.bytes >= negligible_bytes
@@ -129,8 +131,8 @@ impl<'a> WhyReport<'a> {
         lines.iter().map(|line| sanitized(line).into()).collect()
     }
 
-    /// Returns whether no node has any record of the name, nor a challenge to a client that may
-    /// have wanted it.
+    /// Returns whether no node has any record of the name. A registry's challenge to a request that
+    /// named no image counts as a record, because the client may have wanted this image.
     pub(super) fn is_name_unknown(&self) -> bool {
         self.view.nodes.iter().all(|node| {
             node.pulls.is_empty()
@@ -188,8 +190,8 @@ impl<'a> WhyReport<'a> {
     }
 
     /// Returns whether an incident is printed above the statement about the latest rollout's pulls.
-    /// A failure is, unless one of those pulls has ended after it. A bypass is if it has more bytes
-    /// than those pulls, and did not happen long before them.
+    /// A bypass goes above if it has more bytes than those pulls, and did not happen long before
+    /// them. Any other incident goes above unless one of those pulls has ended after it.
     fn outweighs_pulls(&self, incident: Incident<'_>, occurrences: &Occurrences<'_>) -> bool {
         match incident {
             Incident::Bypassed(_) => {
@@ -205,6 +207,7 @@ impl<'a> WhyReport<'a> {
 
     fn describe(&self, incident: Incident<'_>, occurrences: &Occurrences<'_>) -> String {
         let title = match occurrences.names.first() {
+            // The user has asked for a model, an S3 object or a digest.
             _ if !self.query.is_image_or_file_name() => self.title.clone(),
             // The incident's own name is used, because `self.title` names the pulls, which may be
             // of another tag.
@@ -243,7 +246,7 @@ impl<'a> WhyReport<'a> {
         let took = format_duration_ms(slowest.duration_ms);
         let from_peers = self.sum_over_rollout(|pull| pull.from_peers);
         let from_upstream = self.sum_over_rollout(|pull| pull.from_upstream);
-        let origin = describe_byte_sources(from_peers, from_upstream, &slowest.upstream);
+        let sources = describe_byte_sources(from_peers, from_upstream, &slowest.upstream);
         let nodes = BTreeSet::from_iter(self.latest_rollout_pulls.iter().map(|(node, _)| node));
         let who = match nodes.len() {
             1 => node.to_owned(),
@@ -257,15 +260,17 @@ impl<'a> WhyReport<'a> {
                 format!("{title}: {node} got nothing in {took}.")
             }
             1 if is_running => {
-                format!("{title}: {node} is still pulling, and has got {size} in {took}, {origin}.")
+                format!(
+                    "{title}: {node} is still pulling, and has got {size} in {took}, {sources}."
+                )
             }
-            1 => format!("{title}: {node} pulled {size} in {took}, {origin}."),
+            1 => format!("{title}: {node} pulled {size} in {took}, {sources}."),
             _ if is_running => format!(
-                "{title}: {who} pulled {size} so far, {origin}. The pull on {node} has been \
+                "{title}: {who} pulled {size} so far, {sources}. The pull on {node} has been \
                  running for {took}."
             ),
             _ => format!(
-                "{title}: {who} pulled {size}, {origin}. The slowest pull took {took}, on {node}."
+                "{title}: {who} pulled {size}, {sources}. The slowest pull took {took}, on {node}."
             ),
         };
         if let Some(wait) = slowest.main_wait() {
@@ -280,8 +285,8 @@ impl<'a> WhyReport<'a> {
     }
 
     /// Returns a sentence to add to the statement about the pulls, if `incident` is a failure that
-    /// the latest rollout has had to retry. The duration of a pull does not include the failed
-    /// attempts.
+    /// the latest rollout has had to retry. The printed duration of a pull leaves out the failed
+    /// attempts, so this sentence explains why the client has waited longer.
     fn describe_retried_failure(
         &self,
         incident: Incident<'_>,
@@ -304,7 +309,9 @@ impl<'a> WhyReport<'a> {
     pub(super) fn tunnel_to_queried_host(&self) -> Option<(Vec<&'a str>, &'a str)> {
         let mut nodes = self.view.nodes.iter();
         let host = nodes.find_map(|node| node.tunnelled_hosts.first());
-        // A name without a host may be of any registry, so a tunnel to Docker Hub proves nothing.
+        // Each node lists only the tunnels that match the query. For a name without a host, those
+        // are its tunnels to Docker Hub. But the user may mean an image of any registry, so they
+        // prove nothing.
         let host =
             host.filter(|_| self.query.is_image_or_file_name() && !self.query.lacks_host())?;
         let nodes = self.view.nodes.iter();
@@ -340,8 +347,9 @@ impl<'a> WhyReport<'a> {
                 abbreviated_list(nodes)
             );
         }
-        // docker learns from a request without an image that it needs credentials. If it has none,
-        // the agent never sees the image's name.
+        // docker first requests `/v2/`, which names no image, and learns from the challenge that it
+        // needs credentials. If it has none, it gives up, and the agent never sees the image's
+        // name.
         let challenges = nodes
             .iter()
             .filter_map(|node| Some((&node.name, node.challenges.first()?)));

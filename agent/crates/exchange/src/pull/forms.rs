@@ -39,9 +39,9 @@ pub(super) struct PlannedRange {
     pub(super) form: Form,
     pub(super) check: Check,
     /// The greatest offset that the client can reach before the digest is checked. If the digest
-    /// then does not match, the response is aborted, and a client that resumes the download does so
-    /// at or below this offset. It is `u64::MAX`, which covers any offset, unless the range is read
-    /// from the whole blob.
+    /// then does not match, the response is aborted, and the cluster refuses to resume the download
+    /// at any offset up to this one. In any form but `Form::Whole` it is `u64::MAX`, which covers
+    /// every offset.
     pub(super) resume_offset_max: u64,
 }
 
@@ -65,7 +65,8 @@ impl PlannedRange {
             check: Check::None,
             resume_offset_max: u64::MAX,
         };
-        // The planner refuses a range only after a failure.
+        // The planner refuses a range only after a failure, so the placeholders in `form` and
+        // `check` are always replaced.
         if let Some((form, check)) = planned.decide(&range).await {
             planned.form = form;
             planned.check = check;
@@ -131,7 +132,8 @@ impl PlannedRange {
         }
     }
 
-    /// Records that a reader for the current form is about to be opened.
+    /// Tells the modules `by_digest` and `prefetch` that the range is about to be read in the
+    /// current form.
     pub(super) fn record_opening(&self) {
         let RequestedBlob { pulls, request } = &self.blob;
         // Operators find and remove tasks by digest. The IDs of parts and excerpts do not show the
@@ -178,8 +180,8 @@ impl RequestedBlob {
         self.pulls.sizes()
     }
 
-    /// Returns the request for a range in one form. For `Form::Parts`, the request still has the
-    /// whole file's task, and is split into parts later.
+    /// Returns the request for a range in the given form. For `Form::Parts`, the request still has
+    /// the whole file's task, and is split into parts later.
     pub(super) fn request_for(&self, form: Form, range: Range<u64>) -> BlobRequest {
         let task = match form {
             Form::Excerpt => excerpt::excerpt_id_of(&self.request.task),
@@ -192,7 +194,7 @@ impl RequestedBlob {
         }
     }
 
-    /// Returns the ranges of the tasks that store `range` in one form.
+    /// Returns the ranges of the tasks that store `range` in the given form.
     fn task_ranges(&self, form: Form, range: &Range<u64>) -> Vec<TaskRange> {
         let BlobRequest { task, length, .. } = *self.request;
         let task = match form {
@@ -247,7 +249,7 @@ impl RequestedBlob {
         known
     }
 
-    /// Returns whether this node has all of a range in one form.
+    /// Returns whether this node has all of a range in the given form.
     pub(super) fn is_cached(&self, form: Form, range: &Range<u64>) -> bool {
         self.task_ranges(form, range).iter().all(
             |TaskRange {
@@ -263,8 +265,8 @@ impl RequestedBlob {
         )
     }
 
-    /// Returns how many bytes the upstream would send for a range in one form, once the range is
-    /// rounded to whole pieces. Returns `None` if a task of that form has no valid geometry.
+    /// Returns how many bytes the upstream would send for a range in the given form, once the range
+    /// is rounded to whole pieces. Returns `None` if a task of that form has no valid geometry.
     fn upstream_bytes(&self, form: Form, range: &Range<u64>) -> Option<u64> {
         let mut bytes = 0;
         for TaskRange {
@@ -286,7 +288,7 @@ impl RequestedBlob {
         holders.into_iter().map(|(_, quarters)| quarters)
     }
 
-    /// Returns whether the members together have all of a range in one form.
+    /// Returns whether the members together have all of a range in the given form.
     async fn members_have(&self, form: Form, range: &Range<u64>) -> bool {
         let is_large_file =
             self.request.is_file && self.sizes().exceeds_split_threshold(self.request.length);
@@ -371,8 +373,8 @@ impl RequestedBlob {
         pulls.is_cached_or_announced(task) || self.home_knows_holder().await
     }
 
-    /// Asks the home whether a member has the whole file, since a node that has started recently
-    /// has missed the holders' gossip.
+    /// Asks the home whether a member has the file as one task. Gossip does not suffice, because a
+    /// node that has started recently has missed the holders' announcements.
     async fn home_knows_holder(&self) -> bool {
         let BlobRequest { task, length, .. } = *self.request;
         let tracker = &self.pulls.context.tracker;
@@ -392,8 +394,7 @@ impl RequestedBlob {
             let cancellation = tracker.service_down(home, ServiceDownRequest { task });
             let _ = timeout(HOME_CALL_TIMEOUT, cancellation).await;
         }
-        // The `neighbours` are other members with which the home would have this node exchange
-        // pieces.
+        // The home names `neighbours` only if other members have the task or are pulling it.
         let is_same_length = response
             .geometry
             .is_some_and(|geometry| geometry.length() == length);
@@ -433,8 +434,10 @@ impl RequestedBlob {
         self.knows_holder_of_start() || search.any(may_have_start).await
     }
 
-    /// Returns whether a holder of `quarters` quarters of the blob may have all bytes before the
-    /// requested range. Quarters are rounded down, so the holder may have up to one quarter more.
+    /// Returns whether a holder of `quarters` quarters of [`Self::first_task`] may have all bytes
+    /// before the requested range. Quarters are rounded down, so the holder may have up to one
+    /// quarter more. Quarters of a first part count as quarters of the whole file, which can only
+    /// err towards `true`.
     fn may_include_start(&self, quarters: u8) -> bool {
         let bytes_before = u128::from(self.request.range.start);
         let quarters_before =

@@ -16,7 +16,7 @@ use crate::outcome::Refusal;
 pub(crate) struct EndpointKind {
     /// The path on the agent's port under which the endpoint mirrors its upstream, such as `/hf`.
     pub(crate) prefix: &'static str,
-    /// The configuration key that has the upstream's URL.
+    /// The configuration key whose value is the upstream's URL.
     pub(crate) config_key: &'static str,
     /// Returns the value of that key. `None` disables the endpoint.
     pub(crate) upstream_url: fn(&EndpointsConfig) -> Option<&Uri>,
@@ -37,8 +37,9 @@ pub(crate) struct EndpointRequest<'a> {
     /// the agent.
     pub(crate) is_trusted_client: bool,
     /// The headers that go to the upstream. A client chooses its credentials by host name, and all
-    /// endpoints have the agent's host name. So a client may send those for one endpoint to
-    /// another. A parser therefore removes the credentials that are meant for another endpoint.
+    /// endpoints have the agent's host name. So a client may send its credentials for `/hf` with a
+    /// request to `/pypi`. A parser therefore removes the credentials that are meant for another
+    /// endpoint.
     pub(crate) headers: &'a mut HeaderMap,
     /// What the request says about the file that it asks for. A parser adds the file's digest if
     /// the path has one.

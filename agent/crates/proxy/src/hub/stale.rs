@@ -35,8 +35,8 @@ use crate::documents;
 use crate::endpoint::Endpoint;
 use crate::open::SWARM_FILE_BYTES_MIN;
 
-/// The most pages of a listing that are searched. A longer listing is not used. A preheat of one
-/// folder of a model has the same limit when it saves the whole model's listing.
+/// The most pages of a listing that are searched. A longer listing is not used. A preheat that
+/// saves a model's listing stops at the same number (`ROOT_PAGES_MAX`).
 const PAGES_MAX: usize = 100;
 
 /// A stale response that the client is allowed to have.
@@ -51,9 +51,9 @@ pub(crate) struct StaleHubResponse {
 pub(super) enum StaleContent {
     /// A 404 with these headers.
     Absent(HeaderMap),
-    /// A file's description, and where its bytes are. The location may be `None` in three cases.
-    /// The request needs no bytes. Or the file's task follows from its digest, because the file is
-    /// large enough for the swarm. Or no fact says where the bytes are.
+    /// A file's description, and where its bytes are. The location may be `None` if the request
+    /// needs no bytes, or if no fact says where they are. It may also be `None` for a file that has
+    /// a digest and is large enough for the swarm, because the digest then names its task.
     File(Box<HubFile>, Option<FileBodyLocation>),
     /// A saved response of the hub's API.
     Saved(SavedResponse),
@@ -117,21 +117,23 @@ impl StaleSearch<'_> {
             .await;
         // In the order of `subjects`: the response saved under the commit, the one saved under the
         // requested revision's name, the listing's first page, and the fact that the commit exists.
+        // A response is saved under the name if it does not say which commit it is of.
         let [saved_at_commit, saved_by_name, listing, commit_fact] =
             subjects.map(|subject| hub_facts.local_fact(&subject));
         // A response that was saved under a branch's name counts only if it is newer than the one
         // under the commit, and if the branch has not moved since.
         let is_by_name_current = saved_by_name.confirmed_at > saved_at_commit.confirmed_at
             && saved_by_name.confirmed_at >= revision_fact.first_confirmed_at;
-        // An anonymous grant covers only content that was known by the time of the grant. A commit
-        // never changes, so each of its files counts as known since the commit became known. Access
-        // is therefore judged by the commit's fact, if there is one.
+        // A grant to anonymous clients covers only content whose fact existed at the time of the
+        // grant. A commit never changes, so each of its files counts as known since the commit
+        // became known. Access is therefore judged by the commit's fact, if there is one.
         let commit_fact_or = |fact| match commit_fact.value() {
             Some(_) => &commit_fact,
             None => fact,
         };
         // The response under the branch's name is the first choice, except for a folder's listing
-        // (`Tree`). That may be of a later commit, so it is the last choice.
+        // (`Tree`). A listing names no commit, and may be of a later one than `commit`, so it is
+        // the last choice.
         let (stale_content, source_fact) =
             if is_by_name_current && !matches!(resource.item, HubItem::Tree(_)) {
                 (self.saved_response(&saved_by_name).await?, &saved_by_name)
@@ -272,8 +274,9 @@ impl StaleSearch<'_> {
                 headers.insert(CONTENT_LENGTH, listed.length.into());
                 let mut file = parse_file(self.client_request.url(), &headers)?;
                 file.digest = listed.digest;
-                // The file is described only if a fact also says where its bytes are. A client
-                // falls back to its local copy after a failed HEAD, but not after a failed GET.
+                // The file is described only if a fact also says where its bytes are. Otherwise a
+                // HEAD would succeed and the following GET would fail. A client falls back to its
+                // local copy after a failed HEAD, but not after a failed GET.
                 let location = self.file_body_location(&file).await?;
                 Some(StaleContent::File(Box::new(file), Some(location)))
             }
@@ -376,9 +379,9 @@ impl StaleSearch<'_> {
     /// Without such a list, returns a list that has only `main`.
     async fn refs(&self) -> Option<StaleHubResponse> {
         let hub_facts = self.hub_facts;
-        // The first subject is the list, whose subject does not depend on the revision that is
-        // passed. The second is the commit of `main`, because a request for the list has `main` as
-        // its revision.
+        // The first subject is that of the saved list, for which `item_subject_at` ignores its
+        // argument. The second is that of the commit of `main`, because a request for the list is
+        // parsed with `main` as its revision.
         let subjects = [
             hub_facts.item_subject_at(DEFAULT_BRANCH),
             hub_facts.revision_subject(),
@@ -415,8 +418,8 @@ impl StaleSearch<'_> {
                     refs.move_or_remove(&name, Some(commit));
                 }
                 // A branch or tag that the hub has withdrawn is left out of the list. If that is
-                // `main`, there is no stale response, because llama.cpp would load another branch
-                // from such a list.
+                // `main`, there is no stale response, because the client llama.cpp would pick
+                // another branch from a list without `main`.
                 None if name != DEFAULT_BRANCH => refs.move_or_remove(&name, None),
                 // `main` is withdrawn, or the name has moved to a commit that the client may not
                 // see.

@@ -66,9 +66,10 @@ impl UpstreamStatus {
         if is_network_failure && !self.may_have_hit_rate_limit {
             return false;
         }
-        // While the members' replies are outstanding, a rate limit is the safe assumption, because
-        // it gives no client more access. If the members are not asked, this node's own probes
-        // suffice to show an outage.
+        // An upstream that responds to other members is not down, and so may be limiting this node.
+        // While their replies are outstanding, a rate limit is the safe assumption, because unlike
+        // an outage it opens no content to clients without a grant. If the members are not asked,
+        // this node's own probes suffice to show an outage.
         self.is_up_for_members.unwrap_or(self.asks_members_to_probe)
     }
 
