@@ -1,5 +1,6 @@
-//! Fetches images and files ahead of time, like `/preheats` in Dragonfly v1. Harbor requests a
-//! preheat when an image is pushed, and `darter preheat` does so on demand.
+//! Fetches images and files ahead of time, like the API `/preheats` of Dragonfly v1, another
+//! peer-to-peer system for images. The registry Harbor requests a preheat when an image is pushed,
+//! and `darter preheat` does so on demand.
 //!
 //! A preheat's requests take the proxy's pipeline, so they are authorized and served like any
 //! client's. The data stays in the cache. Other nodes fetch it from there: immediately if the
@@ -7,7 +8,8 @@
 //!
 //! The HTTP API is in `admin::preheats`, and `status` has its responses. `job` runs one preheat.
 //! `image`, `model` and `file_body` download the content, and `client` sends their requests to the
-//! proxy. `members` and `unpack` send the commands to other nodes.
+//! proxy. `members` tells other nodes to fetch the content too, and `unpack` tells nodes to unpack
+//! an image.
 
 pub(crate) mod client;
 pub(crate) mod docker_credentials;
@@ -39,12 +41,12 @@ pub use self::job::{PreheatContext, PreheatKind, PreheatRequest};
 use self::job::{PreheatJob, PreheatQueues, content_id, preheat_id};
 pub use self::status::{NodeUnpack, PreheatPhase, PreheatReply, PreheatStatus};
 
-/// The limit on concurrent preheats. Those with the same `PreheatRecord::content_id` count once. A
-/// further preheat is refused, and can be retried.
+/// The limit on concurrent preheats. Those with the same `PreheatRecord::content_id` count as one.
+/// A preheat beyond the limit is refused, and can be retried.
 const RUNNING_MAX: usize = 16;
 
-/// The number of preheats that may wait for nodes to unpack their image into containerd's snapshots
-/// without counting towards [`RUNNING_MAX`].
+/// A preheat is *unpacking* while it waits for nodes to unpack its image into containerd's
+/// snapshots. Up to this many such preheats do not count towards [`RUNNING_MAX`].
 const UNPACKING_MAX: usize = 256;
 
 /// The limit on unfinished preheats. Every one counts, even if it is unpacking or has the same
@@ -108,13 +110,14 @@ struct PreheatRecord {
     /// A hash of the preheat's request without its headers, which may contain credentials. Preheats
     /// *of the same content* are those for which it is equal.
     content_id: String,
-    /// The locks that make the running preheats of the same content send their commands to other
-    /// nodes one at a time.
+    /// The locks that the running preheats of the same content share. With them, only one of those
+    /// preheats at a time tells other nodes to fetch or unpack that content.
     queues: Weak<PreheatQueues>,
     started: SystemTime,
     /// When the preheat ended, and its result. `None` while it runs.
     ended: Option<(SystemTime, Result<(), String>)>,
     progress: Arc<PreheatProgress>,
+    /// Ends this preheat. It is a child of `Preheats::stopping`.
     stop: CancellationToken,
 }
 
@@ -131,7 +134,7 @@ pub struct Preheats {
 }
 
 impl Preheats {
-    /// Creates a set without preheats. Cancelling `stopping` ends all preheats.
+    /// Starts with no preheats. Cancelling `stopping` ends all preheats.
     #[must_use]
     pub fn new(
         context: PreheatContext,
@@ -173,7 +176,8 @@ impl Preheats {
             return Err(PreheatError::Stopping);
         }
         let job = PreheatJob::new(&request, &self.context).map_err(PreheatError::Invalid)?;
-        let content_id = content_id(&request, job.unpack.is_some());
+        let unpacks = job.unpack.is_some();
+        let content_id = content_id(&request, unpacks);
         let id = preheat_id(&content_id, &request, &self.salt);
         let mut records = lock(&self.records_by_id);
         if let Some(record) = records.get(&id) {
@@ -222,11 +226,11 @@ impl Preheats {
             let work = job.run(&this.context, &queues, &progress);
             let work = tokio::time::timeout(PREHEAT_TIMEOUT, work);
             let ended = match stop.run_until_cancelled(work).await {
-                // If the preheat fails while it is being stopped, the error names the stop, because
-                // that may have caused the failure.
+                // If the preheat fails while it is being stopped, its own error is replaced,
+                // because being stopped may have caused the failure.
                 Some(Ok(Err(_))) if stop.is_cancelled() => Err(AGENT_STOPPED_MESSAGE.to_owned()),
                 Some(Ok(ended)) => ended.map(drop).map_err(|failure| failure.to_string()),
-                Some(Err(_)) => Err(format!(
+                Some(Err(_timeout)) => Err(format!(
                     "timed out after {} h",
                     PREHEAT_TIMEOUT.as_secs() / 3600
                 )),
@@ -322,8 +326,8 @@ fn may_start(unfinished: Vec<(&str, bool)>, content_id: &str) -> bool {
         && (by_content_id.contains_key(content_id) || !is_busy(by_content_id.into_values()))
 }
 
-/// Returns whether `RUNNING_MAX` is reached. `are_unpacking` has one entry for each content with an
-/// unfinished preheat.
+/// Returns whether `RUNNING_MAX` is reached. `are_unpacking` has one entry for each content ID
+/// among the unfinished preheats. The entry says whether a preheat with that ID is unpacking.
 fn is_busy(are_unpacking: impl Iterator<Item = bool>) -> bool {
     let (unpacking, fetching): (Vec<bool>, Vec<bool>) =
         are_unpacking.partition(|is_unpacking| *is_unpacking);
@@ -339,6 +343,7 @@ mod tests {
     #[test]
     fn preheats_of_one_image_with_different_credentials_count_once() {
         let is_unpacking = false;
+        // Credentials are not part of a content ID, so all these preheats have the same one.
         let of_one_image = |count| vec![("image", is_unpacking); count];
         assert!(may_start(of_one_image(RUNNING_MAX), "another"));
         assert!(!may_start(of_one_image(UNFINISHED_MAX), "image"));
@@ -349,7 +354,8 @@ mod tests {
                 .map(|image| (image.as_str(), is_unpacking))
                 .collect()
         };
-        assert!(may_start(one_per_image(), "0") && !may_start(one_per_image(), "another"));
+        assert!(may_start(one_per_image(), &images[0]));
+        assert!(!may_start(one_per_image(), "another"));
     }
 
     #[test]

@@ -34,7 +34,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How many restarts of the agent may interrupt a preheat before the command fails.
 const RESTARTS_MAX: usize = 32;
 
-/// How long the command waits for a stopped agent's successor.
+/// How long the command waits for a new agent after the old one has stopped.
 const RESTART_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How long the command waits for an agent that says it is stopping. This exceeds the default of
@@ -151,8 +151,8 @@ pub async fn preheat(args: &PreheatArgs) -> anyhow::Result<()> {
         return Ok(());
     }
     let error = status.error_msg;
-    // The advice about credentials applies only to a failed download of an image. If nodes have
-    // failed to unpack it, `error` names them.
+    // The advice about credentials below applies only to a failed download of an image. If nodes
+    // have failed to unpack the image, `error` already names those nodes.
     if !failed_unpacks.is_empty() || request.kind != PreheatKind::Image {
         bail!(error);
     }
@@ -231,8 +231,8 @@ async fn build_request(args: &PreheatArgs) -> anyhow::Result<PreheatRequest> {
         authorization = hub_authorization(settings, &args.agent).await?;
     }
     if args.keep.is_some() {
-        // An agent of an earlier release would silently ignore `keep`. It also lacks this path, so
-        // the request fails there.
+        // An agent of an earlier release would silently ignore `keep`. Such an agent also lacks
+        // `/api/v1/images`, so this `GET` makes the command fail instead.
         args.agent.get("/api/v1/images").await?;
     }
     let header = authorization.map(|value| (AUTHORIZATION.to_owned(), value.into()));
@@ -251,8 +251,8 @@ async fn build_request(args: &PreheatArgs) -> anyhow::Result<PreheatRequest> {
     })
 }
 
-/// Runs a preheat to its end. If the agent stops meanwhile, the preheat is started again at its
-/// successor, which finds the data so far in the cache.
+/// Runs a preheat to its end. If the agent stops meanwhile, the preheat is started again at the
+/// agent that replaces it. That agent finds the data so far in the cache.
 async fn run_to_completion(
     agent: &AdminArgs,
     request: &PreheatRequest,
@@ -272,8 +272,9 @@ async fn run_to_completion(
     bail!("the agent has lost this preheat {RESTARTS_MAX} times")
 }
 
-/// Retries starting a preheat until a new agent accepts it. It waits while the old agent says that
-/// it is stopping, for at most `DRAIN_TIMEOUT`, and then for [`RESTART_TIMEOUT`].
+/// Retries starting a preheat until a new agent accepts it. It retries for up to `DRAIN_TIMEOUT`
+/// while the old agent says that it is stopping. After the last such reply, it retries for
+/// [`RESTART_TIMEOUT`] more.
 async fn start_at_successor(agent: &AdminArgs, request: &PreheatRequest) -> anyhow::Result<String> {
     let began = Instant::now();
     let mut last_draining_at = began;
@@ -301,8 +302,8 @@ async fn start(agent: &AdminArgs, request: &PreheatRequest) -> anyhow::Result<St
         anyhow::Ok((status, reply))
     };
     let (mut status, mut reply) = post().await?;
-    // This status means that the same preheat has already finished. The image's tag may have moved
-    // since, so that preheat is deleted, and a new one is started.
+    // `ALREADY_REPORTED` means that the same preheat has recently succeeded. The image's tag may
+    // have moved since, so that preheat is deleted, and a new one is started.
     if let (StatusCode::ALREADY_REPORTED, Some(id)) = (status, &reply.id) {
         let path = format!("/preheats/{id}");
         agent
@@ -329,11 +330,12 @@ async fn show_progress(agent: &AdminArgs, id: &str) -> anyhow::Result<Option<Pre
         bar.set_style(style);
     }
     loop {
-        let Ok((code, status)) = agent.request_json(Method::GET, &path, &Value::Null).await else {
+        let Ok((http_status, reply)) = agent.request_json(Method::GET, &path, &Value::Null).await
+        else {
             return Ok(None);
         };
         // A preheat that a user has cancelled must not be started again.
-        if status["message"]
+        if reply["message"]
             .as_str()
             .is_some_and(|message| message.ends_with(CANCELLED_MESSAGE_SUFFIX))
         {
@@ -341,11 +343,11 @@ async fn show_progress(agent: &AdminArgs, id: &str) -> anyhow::Result<Option<Pre
         }
         // Either a new agent does not know the ID, or the old one is stopping and has ended the
         // preheat.
-        if !code.is_success() || status["errorMsg"] == AGENT_STOPPED_MESSAGE {
+        if !http_status.is_success() || reply["errorMsg"] == AGENT_STOPPED_MESSAGE {
             return Ok(None);
         }
         let status: PreheatStatus =
-            serde_json::from_value(status).context("the agent's answer is not a preheat")?;
+            serde_json::from_value(reply).context("the agent's answer is not a preheat")?;
         bar.set_length(status.bytes);
         bar.set_position(status.done);
         bar.set_message(progress_message(&status));
@@ -410,7 +412,7 @@ fn credentials_remedy(image: &str) -> String {
     )
 }
 
-/// Returns the `Authorization` of a user whose password is in `input`.
+/// Returns the value of the `Authorization` header for a user whose password is in `input`.
 fn read_credentials(user: &str, input: impl io::Read) -> anyhow::Result<String> {
     let mut password = String::new();
     let read = input
@@ -480,9 +482,9 @@ fn may_have_secret_in_url(url: &str) -> bool {
     redact(url) != url
 }
 
-/// Hides the secrets in a command's argument. An image's name has no secrets, and is returned whole
-/// if it has a tag or a digest. Without either, it looks like a URL without a scheme, and is
-/// redacted like one.
+/// Hides the secrets in a command's argument. Text with a tag or a digest is taken for an image's
+/// name, which has no secrets, and is returned whole. Any other text may be a URL, even without a
+/// scheme, and is redacted.
 fn shown_name(text: &str) -> String {
     match text.parse::<ImageReference>() {
         Ok(image) if image.tag.is_some() || image.digest.is_some() => text.to_owned(),
@@ -504,6 +506,7 @@ mod tests {
     #[test]
     fn the_name_of_an_image_is_shown_whole() {
         assert_eq!(shown_name("r.example/priv/app:1"), "r.example/priv/app:1");
+        // `redact` takes the path segment after `priv` for a token, as in the URLs of packagecloud.
         let url = "r.example/priv/s3cret/a.jar";
         assert_eq!(shown_name(url), url.replace("s3cret", "[redacted]"));
     }
@@ -511,7 +514,7 @@ mod tests {
     #[test]
     fn given_credentials_are_checked() {
         assert_eq!(read_credentials("a", &b"b\r\n"[..]).unwrap(), "Basic YTpi");
-        let too_long = "x".repeat(16 * 1024 + 1);
+        let too_long = "x".repeat(PASSWORD_BYTES_MAX as usize + 1);
         for (user, password, expected_text) in [
             ("a", "\n", "exec needs -i"),
             ("a", &too_long, "longer than"),

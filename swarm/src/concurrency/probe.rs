@@ -2,7 +2,8 @@
 //!
 //! A *run* is one range request for consecutive pieces. Like BBR's bandwidth probe, a *probe* is a
 //! short period with a few more runs. The *speedup* is the total rate of the runs during the probe,
-//! divided by their total rate before it.
+//! divided by their total rate before it. A speedup of 2 or more is *significant*: it shows that
+//! the upstream limits the rate of each connection.
 
 use std::time::{Duration, Instant};
 
@@ -15,13 +16,12 @@ use crate::times;
 const PROBE_FACTOR: usize = 3;
 
 /// Limit on the runs of a probe. On a slow link, more runs would delay the pieces that a client
-/// needs first. So with more than half as many runs open already, a probe cannot show a significant
-/// speedup.
+/// needs first. The price is that a probe which starts with four or more open runs cannot double
+/// them, and so cannot show a significant speedup.
 const PROBE_RUNS_MAX: usize = 6;
 
-/// A probe lasts for the time that this many batches of pieces take at the rate of the fastest run
-/// before the probe. Even if the probe's runs share one link, each of them has then delivered a
-/// batch.
+/// A probe lasts as long as the fastest run before the probe would need for this many batches of
+/// pieces. Even if the probe's runs share one link, each of them has then delivered a batch.
 const PROBE_BATCHES: f64 = 4.0;
 
 /// After a significant speedup, the limit on runs is the speedup times this. The smallest
@@ -33,7 +33,7 @@ const RUNS_PER_SPEEDUP: f64 = 8.0;
 #[derive(Clone, Copy, Debug)]
 pub(super) enum SpeedupProbe {
     /// No probe is running, and one run counts as enough. The first bytes that arrive at or after
-    /// this time start a probe.
+    /// this `Instant` start a probe.
     Due(Instant),
     /// The node may open `runs` runs. If they show a significant speedup, the node stays in this
     /// state and may open many more. Otherwise the probe ends at `ends_at`, and the node returns to
@@ -90,7 +90,8 @@ impl SpeedupProbe {
             // together, and may fill the link already.
             speedup: Speedup::with_base_rate(fastest_rate * open_runs as f64),
             runs: PROBE_RUNS_MAX.min(open_runs * PROBE_FACTOR),
-            // Only the lengths of these two constants matter here, and not their usual roles.
+            // A probe lasts from 1 to 30 s. `BACKOFF` and `FORGET_AFTER` are used only because they
+            // have those lengths.
             ends_at: now + duration.clamp(times::BACKOFF, times::FORGET_AFTER),
         }
     }

@@ -2,10 +2,11 @@
 //!
 //! SWIM, the gossip protocol, accepts a report of a death from any member. A live member learns of
 //! the report and rejoins under a new *epoch*, a number that tells its new messages from its old
-//! ones. But a persistent liar could keep that member, or all members, out of the cluster. A
-//! restarted agent has a new id, so an id that is alive again after such a report was never dead.
-//! Such a member is *flapping*, and each further report of its death takes effect only after a
-//! delay.
+//! ones. But a persistent liar could keep that member, or all members, out of the cluster.
+//!
+//! A restarted agent has a new id. So if a member that was reported dead is seen alive again with
+//! the same id, the report was false. That member then counts as *flapping*, and each further
+//! report of its death takes effect only after a delay.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -14,13 +15,13 @@ use darter_tracker::NodeId;
 
 use crate::lru::LruMap;
 
-/// How long a flapping member still counts as alive after another report of its death. A live
-/// member takes a new epoch within a second, and that spreads within another.
+/// How long a flapping member still counts as alive after another report of its death. That is long
+/// enough to refute the report: a live member takes a new epoch within a second, and gossip spreads
+/// that epoch within another second.
 const DEATH_GRACE: Duration = Duration::from_secs(3);
 
-/// Limit on the members of which it is remembered that they have been reported dead. Beyond the
-/// limit, the least recently used entry is dropped, and the next report of that member's death is
-/// accepted immediately.
+/// Limit on the entries of `DeathReports::reported_dead`. Beyond the limit, the least recently used
+/// entry is dropped, and the next report of that member's death is accepted immediately.
 const REPORTED_DEAD_MAX: usize = 4096;
 
 /// The members that have been reported dead, and the reports that are delayed.
@@ -43,7 +44,8 @@ impl Default for DeathReports {
 impl DeathReports {
     /// Records a report of `member`'s death and returns whether it is delayed.
     pub(super) fn record_and_delay_if_flapping(&mut self, member: NodeId, now: Instant) -> bool {
-        if self.reported_dead.peek(&member) == Some(&true) {
+        let is_flapping = self.reported_dead.peek(&member) == Some(&true);
+        if is_flapping {
             self.delayed.entry(member).or_insert(now + DEATH_GRACE);
             return true;
         }

@@ -2,8 +2,8 @@
 //!
 //! Each upstream has a *controller* ([`Concurrency`]) that sets the number of concurrent runs.
 //! Credentials that the upstream rate-limits get a controller of their own, so that they do not
-//! slow down the pulls with other credentials. They get none while the upstream rate-limits other
-//! credentials too, because the rate limit then seems to apply to all.
+//! slow down the pulls with other credentials. But if the upstream already rate-limits other
+//! credentials, the limit seems to apply to all, and no further controller is created.
 //!
 //! This module also starts the upstream trials (`task::upstream_trial`). An upstream *wins* a trial
 //! if it is far faster than the peers, and *loses* otherwise.
@@ -57,8 +57,8 @@ impl Node {
         let allowed_before = controller.allowed_runs(now);
         controller.record(sample, &run_rates, now);
         let has_changed = controller.allowed_runs(now) != allowed_before;
-        // A pause counts as a rate limit on the pull's credentials. They may then get their own
-        // controller, unless they have one.
+        // If the upstream has asked for a pause, that counts as a rate limit on the pull's
+        // credentials. If they still use the upstream's controller, they may get their own.
         if sample.pause.is_some()
             && key != credentials_key
             && let Some(credentials_controller) = controller.split_off_limited(now)
@@ -69,9 +69,9 @@ impl Node {
         has_changed || sample.pause.is_some()
     }
 
-    /// Tells each pull how many runs the other pulls of its controller have, and returns the
-    /// indices of the pulls that the limit on concurrent runs had stopped and that now resume. If
-    /// the limit allows one more run, the oldest waiting pull gets it.
+    /// Tells each pull how many runs the other pulls of its controller have. A pull that has waited
+    /// because of the limit on concurrent runs may then resume. Returns the indices of the pulls
+    /// that resume. If the limit allows one more run, the oldest waiting pull gets it.
     pub(super) fn sync_run_counts_and_resume(&mut self, now: Instant) -> Vec<usize> {
         let mut run_counts_by_controller: BTreeMap<UpstreamKey, usize> = BTreeMap::new();
         for active in &self.pulls {
@@ -84,8 +84,8 @@ impl Node {
             let key = controller_key(&self.concurrency_controllers, active);
             let controller = self.concurrency_controllers.get(&key);
             let runs_max = controller.map_or(1, |controller| controller.allowed_runs(now));
-            // The advice is the run length that suits the upstream, and whether its rate limit
-            // allows only one run.
+            // The advice tells the pull which run length suits the upstream, and whether the
+            // upstream's rate limit allows only one run.
             let advice = controller
                 .map(|controller| controller.advice(now))
                 .unwrap_or_default();
@@ -117,7 +117,8 @@ impl Node {
     /// still under way. A win remains valid for `times::STALE`. After a loss, the upstream gets no
     /// trial for `times::BACKOFF_MAX`.
     fn collect_trial_results(&mut self, now: Instant) -> BTreeSet<UpstreamKey> {
-        // Each result says whether the upstream has won, and when that expires.
+        // Each result is a pair: `true` for a win or `false` for a loss, and the time at which the
+        // result expires.
         self.trial_results.retain(|_, (_, until)| now < *until);
         let mut on_trial = BTreeSet::new();
         for active in &mut self.pulls {
@@ -144,8 +145,9 @@ impl Node {
         on_trial
     }
 
-    /// Lets pulls start trials while the peers are slow. An upstream without a valid result gets
-    /// one trial at a time, because concurrent trials would slow each other down.
+    /// Lets pulls start trials while the peers are slow. An upstream that has no current win or
+    /// loss gets one trial at a time, because concurrent trials would slow each other down.
+    /// `on_trial` has the upstreams whose trial is under way.
     fn start_trials(&mut self, mut on_trial: BTreeSet<UpstreamKey>, now: Instant) {
         let waits_for_peers = self
             .pulls

@@ -13,10 +13,12 @@ pub trait NodeView {
 
     /// The live members in their order as homes of `task` ([`crate::rendezvous::rank_as_homes`]).
     /// An implementation may omit the end of the list. It must still return the members that a node
-    /// would try as the task's home, and those to which a home sends a `wire::HomeUpdate`.
+    /// would try as the task's home, and those to which a home sends its state of the task
+    /// (`wire::HomeUpdate`).
     fn ranked(&self, task: &TaskId) -> Vec<NodeId>;
 
-    /// The number of packets received from `node`, including acknowledgements.
+    /// The number of packets received from `node`, including the transport's acknowledgements.
+    /// While it rises, that member's process is alive.
     fn received(&self, node: NodeId) -> u64;
 
     /// The cache's copy of `task`, complete or not, if its pieces can be served.

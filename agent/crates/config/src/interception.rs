@@ -19,11 +19,13 @@ use x509_parser::prelude::{FromDer, X509Certificate};
 
 use super::types::TlsIdentity;
 
-/// Returns a warning for each of `hosts` for which clients would reject `identity`, and the
-/// *excluded* hosts: those that the CA's name constraints rule out. The agent tunnels excluded
-/// hosts without interception. A pattern `*.suffix` never counts as excluded. `identity` is either
-/// a CA, with which the agent signs a certificate for each host, or a *static certificate*, which
-/// the agent presents for all hosts.
+/// Checks `identity`, the operator's certificate and key, against each of `hosts`. `identity` is
+/// either a CA, with which the agent signs a certificate for each host, or a *static certificate*,
+/// which the agent presents for all hosts.
+///
+/// The first result has a warning for each host whose certificate clients would reject. The second
+/// has the *excluded* hosts: those that the CA's name constraints rule out. The agent tunnels them
+/// without interception. A pattern `*.suffix` never counts as excluded.
 pub(super) fn warnings_and_excluded_hosts(
     identity: &TlsIdentity,
     hosts: &[HostPattern],
@@ -57,7 +59,7 @@ pub(super) fn warnings_and_excluded_hosts(
         let violates_constraints = has_name_constraints && error.is::<rustls::Error>();
         // A pattern `*.suffix` stays intercepted, because the CA may cover names other than the
         // sample. A host that a static certificate does not name stays intercepted too, because
-        // clients that do not verify the certificate still accept it.
+        // clients that do not verify certificates can still connect.
         let outcome = if violates_constraints && !host.matches_subdomains {
             excluded_hosts.push(host.clone());
             "the agent tunnels it"

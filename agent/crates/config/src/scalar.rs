@@ -75,7 +75,7 @@ fn time_to_live(text: &str) -> ParseResult<Duration> {
     }
 }
 
-/// The time for which other nodes may use a registry's grant for a manifest.
+/// How long all nodes may reuse the grant for a manifest that one node has got from a registry.
 pub(super) fn manifest_ttl(text: &str) -> ParseResult<Duration> {
     /// A grant is valid for a minute from the registry's response. When a node reuses another
     /// node's grant, at least half of that minute must remain, so that its client can still request
@@ -89,8 +89,8 @@ pub(super) fn manifest_ttl(text: &str) -> ParseResult<Duration> {
     }
 }
 
-/// How long after a registry has last accepted credentials they still get stale responses in an
-/// outage.
+/// How long credentials still get stale responses in an outage, counted from the time at which the
+/// registry last accepted them.
 pub(super) fn login_ttl(text: &str) -> ParseResult<Duration> {
     const LOGIN_TTL_MAX: Duration = Duration::from_secs(365 * 24 * 3600);
     match time_to_live(text)? {
@@ -216,7 +216,8 @@ pub(super) fn transport(text: &str) -> ParseResult<Transport> {
     )
 }
 
-/// The access policy while a registry is down.
+/// Who is served while a registry is down. `seen` serves a private image only to credentials that
+/// the registry has accepted for its repository.
 pub(super) fn when_registry_down(text: &str) -> ParseResult<WhenRegistryDown> {
     use WhenRegistryDown::{Allow, Deny, Seen};
     one_of(text, &[("seen", Seen), ("allow", Allow), ("deny", Deny)])
@@ -405,7 +406,7 @@ fn url(text: &str, purpose: UrlPurpose) -> ParseResult<http::Uri> {
 }
 
 /// Returns the URL without the dot that ends its host, if it has one. The names of Kubernetes
-/// Services are often written that way.
+/// Services are often written with such a dot.
 fn without_final_dot(url: &http::Uri) -> Option<http::Uri> {
     let host = url.host()?;
     let host_without_dot = host.strip_suffix('.')?;
@@ -524,6 +525,7 @@ mod tests {
             ("300", Some(300)),
             ("0", Some(0)),
             ("5 min", Some(300)),
+            // One second more than the maximum of 24 hours.
             ("86401", None),
             ("+5", None),
         ] {

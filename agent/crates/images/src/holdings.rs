@@ -1,6 +1,9 @@
-//! Which nodes have which tasks, and what the manifests among those tasks list. `darter images`
-//! needs that for two kinds of image: those whose blobs are spread over several nodes, and those of
-//! an untrusted registry, whose blobs have a separate task for each repository.
+//! Finds out which nodes have which tasks, and reads the entries of the manifests among those
+//! tasks. A manifest's *entries* are an image's blobs, or the manifests of an image index.
+//!
+//! Each node's own list of images (`inventory`) has only images that are complete on that node and
+//! come from a trusted registry. `darter images` needs this module for the other images, such as
+//! those whose blobs are spread over several nodes.
 //!
 //! Reading a manifest through the swarm would copy it to this node. So a member that already has
 //! the manifest reads it, and replies with its entries.
@@ -21,8 +24,8 @@ use crate::members::{ImageRequest, request_items};
 /// How long members may take to reply.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The most fingerprints, which are short hashes of task IDs, in one *frame*, which is the unit of
-/// a message between members.
+/// The most fingerprints in one frame. A *fingerprint* is a short hash of a task ID. Members send a
+/// long reply as several *frames*, each of a limited size.
 const FINGERPRINTS_PER_FRAME_MAX: usize = 8192;
 
 /// The most frames of fingerprints that a node sends. They cover a quarter of a million tasks, and
@@ -32,7 +35,8 @@ const FRAMES_MAX: usize = 32;
 /// A request with this many manifests still fits into a frame.
 const MANIFESTS_PER_REQUEST_MAX: usize = 512;
 
-/// The most entries of a manifest that fit into a frame. A longer manifest counts as absent.
+/// The most entries of a manifest that fit into a frame. A manifest with more entries is treated as
+/// if the node did not have it.
 const ENTRIES_PER_MANIFEST_MAX: usize = 512;
 
 /// A set of nodes. `None` is this node.
@@ -88,8 +92,8 @@ impl Holdings {
         positions.map_or(&[], Vec::as_slice)
     }
 
-    /// Returns the entries of those manifests that some node has. Sets `lacks_replies` if a member
-    /// that is asked does not reply.
+    /// Returns the entries of each of `manifests` that at least one node has. Sets `lacks_replies`
+    /// if a member that is asked does not reply.
     pub(crate) async fn read_manifests(
         &mut self,
         content: &ContentStore,
@@ -105,9 +109,9 @@ impl Holdings {
         let own_manifests = by_holder.remove(&None).unwrap_or_default();
         let found = Mutex::new(BTreeMap::new());
         let found_ref = &found;
-        let by_member = &by_holder;
+        let by_holder_ref = &by_holder;
         let ask = |member: Member| async move {
-            for group in by_member
+            for group in by_holder_ref
                 .get(&Some(member.id))?
                 .chunks(MANIFESTS_PER_REQUEST_MAX)
             {
@@ -150,7 +154,7 @@ pub(crate) fn own_fingerprints(content: &ContentStore) -> Vec<Vec<TaskFingerprin
     frames.map(frame).collect()
 }
 
-/// Returns the entries of those manifests that are complete on this node.
+/// Returns the entries of each of `manifests` that is complete on this node.
 pub(crate) async fn read_own_manifests(
     content: &ContentStore,
     manifests: Vec<(TaskId, ImageContent)>,

@@ -10,7 +10,7 @@ pub(crate) struct ImagePattern {
     /// Empty if the parsed text has no port. Also empty for 443, because darter's image names omit
     /// it.
     port: String,
-    /// Either empty, or begins with a slash.
+    /// Either empty, or begins with a slash. A `*` is no wildcard here.
     path: String,
 }
 
@@ -36,7 +36,8 @@ impl ImagePattern {
 
     /// Parses the key under which a pull Secret or a credential provider's response lists a
     /// password. Unlike a pattern in `matchImages` of a provider's configuration, the key may be
-    /// the URL of the registry's API, such as `https://r.example/v2/`.
+    /// the URL of the registry's API. Its scheme and API version are dropped, so
+    /// `https://r.example/v2/team` becomes `r.example/team`.
     pub(crate) fn parse_key(key: &str) -> Option<Self> {
         let schemeless = key.strip_prefix("https://").or(key.strip_prefix("http://"));
         let mut pattern = Self::parse(schemeless.unwrap_or(key))?;
@@ -49,8 +50,9 @@ impl ImagePattern {
         Some(pattern)
     }
 
-    /// Returns whether the pattern covers `repository`. The pattern's path must be a prefix of the
-    /// repository's, but need not end at a slash, so `/team` covers `/teams/app`.
+    /// Returns whether the pattern covers `repository`, which includes its registry, as in
+    /// `r.example/team/app`. The pattern's path must be a prefix of the repository's, but need not
+    /// end at a slash, so `/team` covers `/teams/app`.
     pub(crate) fn matches(&self, repository: &str) -> bool {
         let Some(target) = Self::parse(repository) else {
             return false;

@@ -62,7 +62,7 @@ pub(crate) struct TlsInterceptor {
     certificates: CertificateSource,
     /// The validity period of each certificate in the operator's chain.
     validities: Vec<Validity>,
-    /// Limits the warnings about clients that do not trust the certificate.
+    /// Limits how often the agent warns about clients that do not trust the certificate.
     distrust_warnings: DistrustWarnings,
 }
 
@@ -101,21 +101,21 @@ impl TlsInterceptor {
         patterns.any(|pattern| pattern.intercepts(server.host(), server.port()))
     }
 
-    /// Accepts the handshake of a client whose tunnel leads to `host`. Logs a warning if the client
-    /// does not trust the certificate.
+    /// Accepts the handshake of a client whose tunnel leads to `server`. Logs a warning if the
+    /// client does not trust the certificate.
     pub(crate) async fn accept<I: Io>(
         &self,
         io: I,
-        host: &Server,
+        server: &Server,
     ) -> Result<TlsStream<I>, HijackError> {
         let identity = match &self.certificates {
             CertificateSource::Fixed(identity) => identity.clone(),
             CertificateSource::Leaves(issuer) => {
-                issuer.get_or_mint_leaf(host.host(), SystemTime::now())?
+                issuer.get_or_mint_leaf(server.host(), SystemTime::now())?
             }
         };
         // If the client sends a server name (SNI), that name must be the tunnel's host.
-        let accepted = identity.accept(io, Some(host.host())).await;
+        let accepted = identity.accept(io, Some(server.host())).await;
         // If a certificate of the chain is outside its validity period, every failed handshake is
         // blamed on that certificate, whichever TLS alert the client has sent.
         if matches!(accepted, Err(TlsError::Handshake(_)))
@@ -127,7 +127,7 @@ impl TlsInterceptor {
             .as_ref()
             .is_err_and(TlsError::is_certificate_rejected)
         {
-            self.distrust_warnings.warn_unless_recent(host);
+            self.distrust_warnings.warn_unless_recent(server);
         }
         Ok(accepted?)
     }

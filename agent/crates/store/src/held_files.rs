@@ -29,9 +29,9 @@ impl Store {
             .is_some_and(|blob| blob.is_in_held_file())
     }
 
-    /// Drops the cache's complete copy of a task, if it has one, and serves its bytes from
-    /// `location`. The proofs of the copy's pieces are retained, and the bytes are checked against
-    /// them whenever they are read.
+    /// Drops the cache's complete copy of a task, and serves the task from `location` instead. The
+    /// proofs of the copy's pieces are retained, and reads check the bytes at `location` against
+    /// them. Does nothing if the cache has no complete copy.
     ///
     /// # Errors
     /// Fails if the cache's disk fails, or the agent is shutting down. The copy then stays.
@@ -68,20 +68,15 @@ impl Store {
         let proofs = cache_files.proofs().unwrap_or_default();
         let _disk_guard = lock(&self.context.disk_lock);
         let has_all_proofs = proofs.len() == geometry.pieces() as usize;
-        // The blob may have changed while its proofs were read, so it is checked again under the
-        // disk lock.
+        // While its proofs were read, the blob may have changed, or have been removed from the
+        // store's index, the table of all blobs. So it is checked again under the disk lock.
         let Some(area) =
             area_if_complete_in_cache().filter(|_| has_all_proofs && self.is_indexed(blob))
         else {
             return Ok(());
         };
-        self.write_external_journal(
-            task,
-            geometry,
-            &proofs,
-            &cache_files.midstate_slots(),
-            Some(location),
-        )?;
+        let midstates = cache_files.midstate_slots();
+        self.write_external_journal(task, geometry, &proofs, &midstates, Some(location))?;
         {
             // Reads in progress finish with the cache's files, which they have open. Later reads
             // open the held file.

@@ -11,9 +11,12 @@
 //!
 //! The proofs go into a journal (a file with one proof per piece) in the cache, which survives
 //! restarts. The blob then behaves like any other, but uses no cache space. It disappears when the
-//! runtime deletes it. It is evicted only if its task's id includes an upstream
-//! (`TaskId::claimed`). One file can have such a task for each upstream, so without eviction a
-//! client could add any number of them.
+//! runtime deletes it.
+//!
+//! A task's id is usually just the blob's digest. It may also include an upstream that claims to
+//! have that digest (`TaskId::claimed`). A runtime blob is evicted only if its task has such an id.
+//! One file can have such a task for each upstream, so without eviction a client could add any
+//! number of them.
 //!
 //! Runtime blobs and the blobs in the files of held folders (`held_files`) are together called
 //! *external*. The *index* is the store's table of all blobs.
@@ -55,13 +58,12 @@ const RUNTIME_BLOBS_MAX: usize = 2 * ADVANCE_IMPORTS_MAX;
 /// manifests.
 const LAYER_BYTES_MIN: u64 = 1 << 20;
 
-/// Limit on the requested imports that wait for the subscriber of
-/// [`Store::subscribe_to_import_requests`]. It is enough for all blobs of the largest supported
-/// image. Beyond this, the oldest requests are dropped, so their blobs are no longer imported ahead
-/// of the others.
+/// Limit on the requests of [`Store::request_import`] that their subscriber has not received yet.
+/// It is enough for all blobs of the largest supported image. Beyond this, the oldest requests are
+/// dropped, so their blobs are no longer imported ahead of the others.
 pub(super) const IMPORT_BACKLOG_MAX: usize = 1024;
 
-/// A blob that the runtime has and the cache does not.
+/// A blob that the runtime has, and that can be imported because the cache does not have it.
 #[derive(Clone, Copy, Debug)]
 pub struct RuntimeBlob {
     /// The blob's task.
@@ -95,10 +97,11 @@ impl Store {
 
     /// Returns the runtime's copy of a task if that copy can be imported, and is not imported yet.
     /// An import needs a task whose id is just the blob's digest, and a writable cache for the
-    /// journal. The limit on the blobs that are imported in advance does not apply.
+    /// journal. `ADVANCE_IMPORTS_MAX` does not apply.
     pub async fn importable_runtime_blob(&self, task: TaskId) -> Option<RuntimeBlob> {
+        let is_named_by_digest_alone = task.content() == Some(*task.digest());
         let is_importable = self.may_serve_runtime_blobs()
-            && task.content() == Some(*task.digest())
+            && is_named_by_digest_alone
             && lock(&self.unwritable_reason).is_none()
             && lock(&self.index).get(&task).is_none_or(is_abandoned);
         if !is_importable {
@@ -123,8 +126,8 @@ impl Store {
     }
 
     /// Returns the runtime's blobs that are not imported yet, newest last. It leaves out the oldest
-    /// ones if they exceed the limit on the blobs that are imported in advance. The list is empty
-    /// while the cache is unwritable, because their journals could not be stored. Blocking.
+    /// ones if importing all of them would exceed `ADVANCE_IMPORTS_MAX`. The list is empty while
+    /// the cache is unwritable, because their journals could not be stored. Blocking.
     ///
     /// The second value is an error that made some or all blobs unreadable. The operator has to fix
     /// it.
@@ -319,10 +322,10 @@ impl Store {
     /// that are being written: turns it into a runtime blob, and returns its new files. Current
     /// readers finish with the old files, `cache_files`. Blocking.
     ///
-    /// Only this function lets a task whose id includes an upstream use a runtime's file. Otherwise
-    /// an upstream could claim any digest, and its clients would get the runtime's file with that
-    /// digest. An offloaded blob was pulled under its task, so the upstream has proved that it has
-    /// the bytes.
+    /// Only this function lets a task whose id includes an upstream use a runtime's file. If an
+    /// import did that too, an upstream could claim any digest, and its clients would get the
+    /// runtime's file with that digest. An offloaded blob was pulled under its task, so the
+    /// upstream has proved that it has the bytes.
     ///
     /// After an error the blob is unchanged. `StoreError::Poisoned` then means that the runtime's
     /// file is wrong. `StoreError::Gone` means that the runtime's file is missing, or that the blob
@@ -371,9 +374,9 @@ impl Store {
         // The check of the runtime's file may read all of it, so it runs without the disk lock.
         let checked = files.map_err(read_error).and_then(|data_and_journal| {
             let files = BlobFiles::new(task, geometry, data_and_journal, &blob.check_memo);
-            // If the runtime has written its file since this blob was created, the runtime has just
-            // verified that file. An older file may have been damaged since its verification, and
-            // would then fail every client of this blob.
+            // The runtime verifies a blob when it stores it. So a file that it has written since
+            // this `Blob` was created has just been verified. An older file may have been damaged
+            // since its verification, and would then fail every client of this blob.
             let is_freshly_verified = runtime_metadata
                 .modified()
                 .is_ok_and(|at| (blob.created_at..=SystemTime::now()).contains(&at));
@@ -395,7 +398,8 @@ impl Store {
                 Err(StoreError::Gone)
             }
         });
-        // On success the cache's own files are removed, and on failure the new journal.
+        // On success the cache's own files (`Partial`) are removed, and on failure the new journal
+        // (`External`).
         let mut area_to_remove = CacheArea::External;
         if let Ok(files) = &result {
             let mut open_files = lock(&blob.files);
@@ -458,7 +462,8 @@ impl Store {
         let changed_directories = {
             let _disk_guard = lock(&self.context.disk_lock);
             if !self.is_indexed(blob) {
-                // Another blob for this task may own the partial files by now.
+                // The blob was removed during the copy. If the index has a new blob for the same
+                // task, the files under `partial/` may be that blob's, and must stay.
                 if !lock(&self.index).contains_key(blob.task()) {
                     directory
                         .remove(CacheArea::Partial, digest)
@@ -518,8 +523,8 @@ pub(super) fn recover(context: &Arc<StoreContext>, index: &mut BTreeMap<TaskId, 
     for digest in journal_digests {
         let task = TaskId::blob(digest);
         let location = directory.held_file_location(&digest).unwrap_or_default();
-        // Only a blob in a file of a held folder has a `location`, and such a file may continue
-        // after the blob.
+        // Only a blob in a file of a held folder has a `location`. Such a blob is one range of its
+        // file, so more bytes may follow it.
         let has_full_length = |files: &BlobFiles| {
             files
                 .data_file_length()

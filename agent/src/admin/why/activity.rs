@@ -16,7 +16,7 @@ use crate::admin::pull_summary::{PullSummary, pull_name};
 use crate::admin::state::AdminState;
 use crate::admin::tasks;
 
-/// The health checks whose failure keeps pulls from being shared.
+/// The health checks whose failure may explain why the swarm has not served a request.
 const SHARING_CHECKS: [&str; 9] = [
     "configuration",
     "secret",
@@ -36,7 +36,7 @@ const SHARING_CHECKS: [&str; 9] = [
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct NodeActivity {
-    /// The node's name.
+    /// The name of the node, not the name that `darter why` asks about.
     pub(crate) name: String,
     pub(crate) pulls: Vec<PullSummary>,
     pub(crate) misses: Vec<Miss>,
@@ -57,7 +57,8 @@ pub(crate) struct NodeActivity {
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Miss {
-    /// The image or file. It is empty if the requests have named none, or if that is unknown.
+    /// The image or file. It is empty if the requests have named none, or if the record comes from
+    /// `NodeActivity::of_earlier_release`.
     pub(crate) name: String,
     /// Whether the clients were still served, directly from the upstream.
     #[serde(rename = "passed")]
@@ -66,6 +67,7 @@ pub(crate) struct Miss {
     #[serde(rename = "says")]
     pub(crate) message: String,
     pub(crate) requests: u64,
+    /// The bytes that the clients have received directly from the upstream.
     pub(crate) bytes: u64,
     /// The time of the latest request (RFC 3339).
     #[serde(rename = "last")]
@@ -80,7 +82,7 @@ pub(crate) struct OpenChallenge {
     /// Whether the challenged request has named the image. Otherwise the request may have been for
     /// any image at `host`.
     pub(crate) names_image: bool,
-    /// The time of the request (RFC 3339).
+    /// The time of the last challenged request (RFC 3339).
     pub(crate) last: String,
 }
 
@@ -93,9 +95,10 @@ impl NodeActivity {
         }
     }
 
-    /// Builds the activity of an agent of release 0.4.0 or before, which lacks `/api/v1/why`. It
-    /// selects the matching records from the responses of that agent's other admin API paths. Such
-    /// an agent counts misses by host, so the figures may include other names.
+    /// Builds the activity of an agent of release 0.4.0 or before, which lacks `/api/v1/why`.
+    /// `pulls`, `missed` and `outages` come from other paths of that agent's admin API, and only
+    /// their records that match `query` are kept. Such an agent counts misses by host, so the
+    /// figures may include other names.
     pub(crate) fn of_earlier_release(
         query: &WhyQuery<'_>,
         pulls: Vec<EndedPull>,
@@ -304,6 +307,7 @@ mod tests {
         let json = activity.into_json(10_000);
         let sent: NodeActivity = serde_json::from_str(&json).unwrap();
         assert!(json.len() <= 10_000);
+        // The list of 500 is halved six times before it fits.
         assert_eq!(sent.misses.len(), 7);
         assert_eq!(sent.misses[0].requests, 0);
     }

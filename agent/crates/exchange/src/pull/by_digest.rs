@@ -1,11 +1,11 @@
 //! Finds and removes tasks by their digest, for operators.
 //!
-//! A blob that is shared only among the clients of one upstream (a *per-upstream copy*) has a task
-//! whose ID contains the digest. A blob can also be stored in parts, which are slices with a task
-//! each, or in an excerpt, a second task for short ranges. The IDs of parts and excerpts are
-//! hashes, and cannot be traced back to the digest. So a task is added to `split_tasks`, a list
-//! that is saved on disk, once it is read in either of those forms. The IDs of its parts and its
-//! excerpt are computed from that entry.
+//! A blob may be shared only among the clients of one upstream. The task ID of such a *per-upstream
+//! copy* contains the digest and a hash of that upstream. A blob can also be stored in parts, which
+//! are slices with a task each, or in an excerpt, a second task for short ranges. The IDs of parts
+//! and excerpts are hashes, and cannot be traced back to the digest. So once a blob is read in
+//! either of those forms, the task of the whole blob is added to `split_tasks`, a list that is
+//! saved on disk. The IDs of its parts and its excerpt are computed from that entry.
 //!
 //! `TaskId::content` is the digest of a task's bytes. `TaskId::digest` is the task's ID itself,
 //! which is written like a digest. The two are equal only for a blob that is named by its digest
@@ -28,16 +28,16 @@ use super::pulls::Pulls;
 /// TiB.
 const SEARCHED_PARTS_MAX: u64 = 8192;
 
-/// The delay between adding the task of a new excerpt to `split_tasks` and saving that list. Many
-/// excerpts start together, and each save writes the whole list. A crash in this time loses the
-/// newest entries.
+/// How long the saving of `split_tasks` is delayed after a task was added because it is read
+/// through its excerpt. Many excerpts start together, and each save writes the whole list. A crash
+/// in this time loses the newest entries.
 const SAVE_DELAY: Duration = Duration::from_secs(5);
 
-/// Returns whether `task` has the content of the blob whose digest is `name`, but is shared only
-/// among the clients of one upstream.
+/// Returns whether `task` is a per-upstream copy of `original`, a task whose ID is just a blob's
+/// digest.
 #[must_use]
-pub fn is_per_upstream_copy_of(task: &TaskId, name: &TaskId) -> bool {
-    task != name && task.content() == Some(*name.digest())
+pub fn is_per_upstream_copy_of(task: &TaskId, original: &TaskId) -> bool {
+    task != original && task.content() == Some(*original.digest())
 }
 
 /// Records that a task is read in parts or through its excerpt, if its content has a known digest.
@@ -75,23 +75,24 @@ pub(super) fn record_parts_or_excerpt(pulls: &Arc<Pulls>, task: TaskId, length: 
 }
 
 impl Pulls {
-    /// Returns the layout and the stored pieces of a task's excerpt.
+    /// Returns the geometry and the stored pieces of a task's excerpt.
     #[must_use]
     pub fn peek_excerpt(&self, task: &TaskId) -> Option<(Geometry, Bitmap)> {
         self.context.store.peek(&excerpt::excerpt_id_of(task))
     }
 
-    /// Returns the length of a task in `split_tasks`, if the cache has any of its parts.
+    /// Returns a task's length in bytes, as `split_tasks` has recorded it, if the cache has any of
+    /// its parts.
     #[must_use]
     pub fn length_if_any_part_cached(&self, task: &TaskId) -> Option<u64> {
         let length = self.reads.split_tasks().length(task)?;
         (!self.stored_parts(*task).is_empty()).then_some(length)
     }
 
-    /// Returns the tasks that an operator means by `name`: `name` itself, followed by the copies
-    /// that [`is_per_upstream_copy_of`] accepts.
+    /// Returns `original`, followed by its per-upstream copies. An operator who names `original`
+    /// means all of them.
     #[must_use]
-    pub fn task_and_per_upstream_copies(&self, name: TaskId) -> Vec<TaskId> {
+    pub fn task_and_per_upstream_copies(&self, original: TaskId) -> Vec<TaskId> {
         let stored = self
             .context
             .store
@@ -99,31 +100,31 @@ impl Pulls {
             .into_iter()
             .map(|(task, ..)| task);
         let known = stored.chain(self.reads.split_tasks().tasks());
-        let copies = known.filter(|task| is_per_upstream_copy_of(task, &name));
-        std::iter::once(name).chain(copies).collect()
+        let copies = known.filter(|task| is_per_upstream_copy_of(task, &original));
+        std::iter::once(original).chain(copies).collect()
     }
 
     /// Removes [`Self::task_and_per_upstream_copies`] from the cache, each with its parts and its
     /// excerpt. It blocks on the disk.
-    pub(crate) fn remove_task_and_copies(&self, name: TaskId) -> Vec<Removal> {
+    pub(crate) fn remove_task_and_copies(&self, original: TaskId) -> Vec<Removal> {
         let store = &self.context.store;
-        let named = self.task_and_per_upstream_copies(name);
-        let parts = named.iter().flat_map(|task| self.stored_parts(*task));
-        let excerpts = named.iter().map(excerpt::excerpt_id_of);
+        let with_copies = self.task_and_per_upstream_copies(original);
+        let parts = with_copies.iter().flat_map(|task| self.stored_parts(*task));
+        let excerpts = with_copies.iter().map(excerpt::excerpt_id_of);
         let excerpts = excerpts.filter(|excerpt| store.peek(excerpt).is_some());
-        let tasks = parts.chain(excerpts).chain(named.iter().copied());
+        let tasks = parts.chain(excerpts).chain(with_copies.iter().copied());
         let removals: Vec<_> = tasks
             .map(|task| store.remove_unless_in_use(&task))
             .collect();
         // The node remembers the length and the received bytes of each file that was read in parts.
-        // It forgets these unless a task has stayed in the cache.
+        // It forgets both, unless one of the tasks was in use and so could not be removed.
         if !removals.contains(&Removal::InUse) {
-            self.reads.forget_reads_in_parts(&named);
+            self.reads.forget_reads_in_parts(&with_copies);
         }
         removals
     }
 
-    /// Returns the layout and the stored pieces of each cached part of a task with this `length`.
+    /// Returns the geometry and the stored pieces of each cached part of a task with this `length`.
     #[must_use]
     pub fn peek_parts(&self, task: TaskId, length: u64) -> Vec<(Geometry, Bitmap)> {
         let parts = parts_of(task, length, self.sizes()).take(SEARCHED_PARTS_MAX as usize);

@@ -2,9 +2,11 @@
 //! content, as when a blob fails its digest check.
 //!
 //! - `wrong_bytes` handles every report of wrong bytes. It also refuses to let clients resume
-//!   downloads that may contain some. `damage_log` saves the tasks of those downloads.
-//! - If a blob has failed its digest check, `distrust` makes its next pull avoid the peers. It then
-//!   finds the member to blame from what members have signed about the blob's pieces.
+//!   downloads that may contain some. `damage_log` remembers the tasks of those downloads, also
+//!   across a restart.
+//! - If a blob has failed its digest check, `distrust` makes its next pull avoid the peers. To find
+//!   the member to blame, `distrust` later compares a verified copy with what members have signed
+//!   about the failed copy's pieces.
 
 mod damage_log;
 pub(super) mod distrust;
@@ -32,7 +34,8 @@ pub(super) struct Integrity {
     /// The tasks that have failed their digest check, with what members had signed about their
     /// pieces.
     distrusted: Mutex<BTreeMap<TaskId, Vec<SignedPieceStatement>>>,
-    /// Held while all members are told of wrong pieces.
+    /// Held while this node tells all members of wrong pieces, so that many reports at once cannot
+    /// flood them.
     broadcast_lock: tokio::sync::Mutex<()>,
 }
 
@@ -54,7 +57,8 @@ impl Integrity {
     }
 
     /// Makes the pulls of a task use only the upstream, until one of them succeeds. `statements`
-    /// returns what members have signed about the pieces that have failed the digest check.
+    /// returns what members have signed about the pieces of the copy that has failed its digest
+    /// check.
     pub(super) fn avoid_peers(
         &self,
         task: TaskId,

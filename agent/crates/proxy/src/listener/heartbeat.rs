@@ -2,9 +2,10 @@
 //! throughput stays too low:
 //! <https://github.com/awslabs/aws-c-http/blob/07a34d027952d8d4f462acff626f15f7c9552706/source/connection_monitor.c>
 //!
-//! Run:ai's model streamer uses that client, which there closes such a connection after 3 s. The
-//! streamer requests 200 ranges at once, and most of them must wait for their pieces. A *heartbeat*
-//! is a few bytes that keep such a connection open. Before the response's head, it is an interim
+//! Run:ai's model streamer, a library that loads models from S3, uses that client. With the
+//! streamer's settings, the client closes a slow connection after 3 s. The streamer requests 200
+//! ranges at once, and most of them must wait for their pieces. A *heartbeat* is a few bytes that
+//! keep the connection of a waiting request open. Before the response's head, it is an interim
 //! (1xx) response. Within the body, it is a few bytes that were held back for this purpose.
 
 use std::io::{self, IoSlice};
@@ -27,9 +28,10 @@ use crate::identify::inbound::needs_heartbeats;
 /// The time between two heartbeats. The client measures its throughput once a second.
 const INTERVAL: Duration = Duration::from_secs(1);
 
-/// The most heartbeats during one wait for a response's head or next chunk. They last long enough
-/// for the swarm to deliver the client's other ranges, and then the first bytes of this one. After
-/// the last heartbeat, the client's own timeout applies.
+/// The most heartbeats during one wait for a response's head or next chunk. Together they last
+/// three minutes. That is long enough for the swarm to deliver the client's other ranges, and then
+/// the first bytes of the range that waits. After the last heartbeat, the client's own timeout
+/// applies.
 const BEATS_MAX: usize = 180;
 
 /// The bytes of one heartbeat within a body. The client truncates its throughput to whole bytes per
@@ -90,6 +92,8 @@ impl Heartbeat {
 fn with_held_back_bytes(body: ResponseBody) -> ResponseBody {
     let (chunks, length) = body::into_chunks(body);
     let step = |(mut chunks, mut held_back): (Chunks, Bytes)| async move {
+        // Only the bytes for `BEATS_MAX` heartbeats are held back. The bytes before them are sent
+        // at once.
         let surplus_bytes = held_back.len().saturating_sub(BEATS_MAX * BEAT_BYTES);
         if surplus_bytes > 0 {
             let bytes = held_back.split_to(surplus_bytes);
@@ -106,14 +110,15 @@ fn with_held_back_bytes(body: ResponseBody) -> ResponseBody {
         };
         Ok::<_, BoxError>(Some((bytes, (chunks, held_back))))
     };
-    // After the end, `step` polls the chunks once more, so they must be fused.
+    // When `chunks` ends, `step` first yields the bytes that were held back, and then polls
+    // `chunks` again. So that stream must be fused.
     let start = (chunks.fuse().boxed(), Bytes::new());
     body::streamed(stream::try_unfold(start, step), length)
 }
 
-/// A connection that sends a due interim response when it is flushed. hyper has no API for this.
-/// hyper 1.12 flushes only after it has written its whole buffer, so the interim response lands
-/// between two HTTP messages, and not inside one:
+/// A connection that sends a due interim response when it is flushed. hyper has no API for sending
+/// interim responses. hyper 1.12 flushes only after it has written its whole buffer, so the interim
+/// response lands between two HTTP messages, and not inside one:
 /// <https://github.com/hyperium/hyper/blob/v1.12.0/src/proto/h1/io.rs>
 pub(super) struct HeartbeatConnection<I> {
     io: I,
@@ -193,8 +198,9 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn only_a_crt_client_without_a_gateway_gets_heartbeats() {
-        for (agent, needs_beats) in [
+        for (user_agent, needs_beats) in [
             ("CRTS3NativeClient/1.3.1", true),
+            // The line break adds a `Via` header, which reveals a gateway.
             ("CRTS3NativeClient/1.3.1\r\nvia: 1.1 gateway", false),
             ("Boto3/1", false),
         ] {
@@ -213,8 +219,9 @@ mod tests {
                 Response::new(body::streamed(chunks, Some(2000)))
             });
             let read = async {
-                let head =
-                    format!("GET / HTTP/1.1\r\nuser-agent: {agent}\r\nconnection: close\r\n\r\n");
+                let head = format!(
+                    "GET / HTTP/1.1\r\nuser-agent: {user_agent}\r\nconnection: close\r\n\r\n"
+                );
                 client.write_all(head.as_bytes()).await.unwrap();
                 let mut received = Vec::new();
                 let silence_max = Duration::from_secs(if needs_beats { 2 } else { 10 });

@@ -23,17 +23,19 @@ impl Pulls {
                 Request::Read(read, delivered) => {
                     // `delivered` describes the bytes that the retired agent's client already has.
                     // It has a checksum if the client reads a whole blob that had not matched its
-                    // digest yet. `is_verified` tells `remainder::open` that it need not check
-                    // those bytes against this agent's copy.
+                    // digest yet. `remainder::open` then reads the blob again from its start, to
+                    // check those bytes. `is_verified` skips that second read: it says that the
+                    // copies of both agents have matched the digest.
                     let is_verified =
                         delivered.checksum.is_none() && self.find_complete(&read.task()).is_some();
                     let open = |read| RangeReader::open(self.clone(), read, Consumer::Predecessor);
                     remainder::open(&self, read, delivered, is_verified, open).await
                 }
                 // The retired agent has no connections to the members, so this agent delivers its
-                // notice about wrong bytes to `member_count` of them. `notify` returns whether any
-                // recipient has recorded that the bytes were wrong, has discarded its copy of the
-                // blob, or refuses to let a client resume its download.
+                // notice about wrong bytes to `member_count` of them. A notice asks its recipient
+                // for one of three things: to record that clients got wrong bytes, to discard a
+                // wrong copy, or to say whether it refuses to let a client resume. `notify` returns
+                // `true` if any recipient has recorded, has discarded or refuses.
                 Request::Notify(task, member_count, notice) => {
                     if wrong_bytes::notify(&self, &task, member_count, notice).await {
                         // The protocol has no boolean reply, so this error stands for `true`, and
