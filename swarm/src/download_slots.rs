@@ -16,17 +16,17 @@ use std::time::{Duration, Instant};
 use crate::tuning::{SAMPLES_PER_ESTIMATE, Tuning};
 use crate::{batch, latency, times};
 
-/// The *window* is the limit on the bytes in flight, and this is its size unless the link is very
-/// fast. If pieces are large, the window allows fewer of them than there are slots. One piece is
-/// always allowed.
+/// The size of the *window*, which is the limit on the bytes in flight. Only a very fast link has a
+/// larger window. If pieces are large, the window allows fewer of them than there are slots. One
+/// piece is always allowed.
 pub const BYTES_MAX: u64 = 16 * 1024 * 1024;
 
-/// On a link that carries more than [`BYTES_MAX`] in [`WINDOW_TIME`], the window grows up to
-/// this. More batches are then decrypted, hashed and written in parallel.
+/// On a link that carries more than [`BYTES_MAX`] in [`WINDOW_TIME`], the window grows, at most to
+/// this size. More batches are then decrypted, hashed and written in parallel.
 const WINDOW_BYTES_MAX: u64 = 4 * BYTES_MAX;
 
-/// The time for which the bytes in flight should keep the link busy. It borrows only the value of
-/// `REPEAT_DELAY_MIN`, and not its meaning.
+/// The time for which the bytes in flight should keep the link busy. `REPEAT_DELAY_MIN` merely has
+/// a suitable length: nothing is repeated here.
 const WINDOW_TIME: Duration = times::REPEAT_DELAY_MIN;
 
 /// The download slots in use and the pulls waiting for one. `W` identifies a pull.
@@ -45,7 +45,8 @@ pub struct DownloadSlots<W> {
     /// The waiting pulls in FIFO order, each with the bytes of its largest piece.
     waiting: VecDeque<(W, u32)>,
     /// The free slots that have not been promised to a waiting pull. `poll_next_waiting_pull`
-    /// *promises* a slot to each pull that it returns, but the pull must still take the slot.
+    /// *promises* a slot to each pull that it returns, but the pull must still take the slot with
+    /// `try_take`.
     unpromised_slots: usize,
     /// The bytes of the slots that [`Self::poll_next_waiting_pull`] has promised since it last
     /// returned `None`.
@@ -131,8 +132,8 @@ impl<W: PartialEq> DownloadSlots<W> {
     pub fn poll_next_waiting_pull(&mut self) -> Option<W> {
         let promised_bytes = self.promised_bytes;
         let fits = |bytes: u32| {
-            let is_first = promised_bytes == 0;
-            (is_first && self.fits(bytes))
+            let is_nothing_promised = promised_bytes == 0;
+            (is_nothing_promised && self.fits(bytes))
                 || self.bytes_in_flight + promised_bytes + u64::from(bytes) <= self.window_bytes
         };
         let first_waiting = self.waiting.front();
@@ -193,9 +194,11 @@ impl<W: PartialEq> DownloadSlots<W> {
         Some(bytes * 1_000_000 / span_micros.max(1))
     }
 
-    /// Adjusts the number of extra slots to the time that peers take to respond to a turn
+    /// Adjusts the number of extra slots to the network's latency. `response_time` is the time that
+    /// peers take to respond to a turn that this node has given them
     /// ([`crate::upload::Uploads::turn_response_time`]). There are two extra slots for each piece
-    /// that arrives in that time, up to `Tuning::extra_in_flight_max`.
+    /// that arrives in that time (`latency::extra_pieces` says why), up to
+    /// `Tuning::extra_in_flight_max`.
     pub fn adapt_to_latency(&mut self, response_time: Duration, now: Instant) {
         let free_before = self.free_slots();
         self.extra_slots = self.sample_span(now).map_or(0, |span| {
@@ -250,7 +253,7 @@ mod tests {
         assert_eq!(
             slots.bytes_per_second(at(40)),
             Some(10_000),
-            "of the last ones"
+            "only the latest samples count"
         );
         assert_eq!(slots.bytes_per_second(at(39) + times::STALE), None);
     }
@@ -261,17 +264,16 @@ mod tests {
         let begin = Instant::now();
         let mut now = begin;
         let response_time = Duration::from_millis(1);
-        // `interval` is the time between arrivals in microseconds.
-        for (interval, extra_slots) in [(210, 10), (21_000, 0), (1_000, 2)] {
+        for (interval_micros, extra_slots) in [(210, 10), (21_000, 0), (1_000, 2)] {
             for _ in 0..SAMPLES_PER_ESTIMATE {
-                now += Duration::from_micros(interval);
+                now += Duration::from_micros(interval_micros);
                 slots.record_arrival(ONE_BYTE, now);
             }
             slots.adapt_to_latency(response_time, now);
             assert_eq!(
                 slots.free_slots(),
                 Tuning::DEFAULT.downloads + extra_slots,
-                "{interval}"
+                "{interval_micros}"
             );
         }
         slots.adapt_to_latency(response_time, now + times::STALE);
@@ -282,13 +284,13 @@ mod tests {
     fn the_window_grows_with_the_link() {
         let mut slots = DownloadSlots::<u8>::default();
         let mut now = Instant::now();
-        for (interval_micros, batches) in [(33_000, 4), (3_000, 8), (300, 16), (33_000, 4)] {
+        for (interval_micros, slot_count) in [(33_000, 4), (3_000, 8), (300, 16), (33_000, 4)] {
             for _ in 0..SAMPLES_PER_ESTIMATE {
                 now += Duration::from_micros(interval_micros);
                 slots.record_arrival(batch::BYTES_MAX, now);
             }
-            assert_eq!(take_all_slots(&mut slots, batch::BYTES_MAX), batches);
-            (0..batches).for_each(|_| slots.release(batch::BYTES_MAX));
+            assert_eq!(take_all_slots(&mut slots, batch::BYTES_MAX), slot_count);
+            (0..slot_count).for_each(|_| slots.release(batch::BYTES_MAX));
         }
     }
 
@@ -311,7 +313,11 @@ mod tests {
                 "{bytes} bytes"
             );
             slots.release(bytes);
-            assert_eq!(take_all_slots(&mut slots, bytes), 1, "what was given back");
+            assert_eq!(
+                take_all_slots(&mut slots, bytes),
+                1,
+                "only the released slot is free"
+            );
         }
     }
 
@@ -334,15 +340,16 @@ mod tests {
 
     #[test]
     fn each_free_slot_wakes_one_waiter_in_order() {
+        // Pull 2 joins the queue twice, and keeps its first position.
         let mut slots = full_slots(ONE_BYTE, [2, 1, 0, 2]);
         slots.release(ONE_BYTE);
         assert_eq!(woken(&mut slots), [2]);
-        assert!(slots.try_take(ONE_BYTE), "it asks, and gets it");
+        assert!(slots.try_take(ONE_BYTE), "the woken pull gets the slot");
         slots.join_queue(2, ONE_BYTE);
         slots.release(ONE_BYTE);
         assert_eq!(woken(&mut slots), [1]);
         (0..2).for_each(|_| slots.release(ONE_BYTE));
-        assert_eq!(woken(&mut slots), [0, 2], "two at once are told to two");
+        assert_eq!(woken(&mut slots), [0, 2], "two free slots wake two pulls");
     }
 
     #[test]
@@ -352,7 +359,7 @@ mod tests {
         assert_eq!(woken(&mut slots), [1]);
         slots.pass_slot_to_next();
         assert_eq!(woken(&mut slots), [2]);
-        assert!(!slots.leave_queue(&2), "told, it goes away before it looks");
+        assert!(!slots.leave_queue(&2), "a woken pull is no longer queued");
         slots.pass_slot_to_next();
         assert!(slots.leave_queue(&3) && woken(&mut slots).is_empty());
     }
@@ -368,7 +375,10 @@ mod tests {
         (0..2).for_each(|_| slots.release(ONE_BYTE));
         assert_eq!(woken(&mut slots), []);
         assert!(wakes_on_joining(&mut slots) && slots.try_take(ONE_BYTE));
-        assert!(wakes_on_joining(&mut slots), "of the other");
+        assert!(
+            wakes_on_joining(&mut slots),
+            "the second slot is still free"
+        );
         assert!(slots.try_take(ONE_BYTE) && !wakes_on_joining(&mut slots));
         slots.leave_queue(&1);
         // A slot that is taken before any pull waits does not wake a later waiter.
@@ -387,7 +397,7 @@ mod tests {
         assert_eq!(
             woken(&mut slots),
             [1, 2],
-            "two for each piece that could have come meanwhile"
+            "one piece arrives per response time, which adds two slots"
         );
         slots.adapt_to_latency(Duration::ZERO, at(100));
         assert!(!slots.try_take(ONE_BYTE));
@@ -402,13 +412,13 @@ mod tests {
         slots.join_queue(2, ONE_BYTE);
         for _ in 0..3 {
             slots.release(quarter_window);
-            assert_eq!(woken(&mut slots), [], "one after the other");
+            assert_eq!(woken(&mut slots), [], "pull 2 must not overtake pull 1");
         }
         slots.release(quarter_window);
         assert_eq!(
             woken(&mut slots),
             [1],
-            "nobody takes it from under its eyes"
+            "the whole window is promised to pull 1, so pull 2 still waits"
         );
         assert!(slots.try_take(whole_window));
         slots.release(whole_window);

@@ -161,10 +161,10 @@ impl ClusterKeys {
     /// under. A proof with a wrong signature is returned unchanged.
     ///
     /// A proof from any other secret than the sending one is signed again, with a key that is
-    /// derived from the sending secret. That key belongs to no member, so the node that uploads the
-    /// piece takes no blame for another member's bytes. The alternative would be a new tag for the
-    /// proof's original signer, but that would let the signer join the cluster without the sending
-    /// secret.
+    /// derived from the sending secret. That key belongs to no member. If this node signed with its
+    /// own key, it would be blamed for wrong bytes that another member has fetched. Nor can the
+    /// proof's original signer be given a new membership tag: with that tag, the signer could join
+    /// the cluster without the sending secret.
     #[must_use]
     pub fn proof_under_sending_secret(
         &self,
@@ -180,7 +180,8 @@ impl ClusterKeys {
         if verify_signature(&proof.signer, &message, &proof.signature()).is_err() {
             return proof;
         }
-        // The key belongs to no start of an agent.
+        // An epoch identifies one start of an agent. No agent runs with this key, so it has no real
+        // epoch.
         let epoch = 0;
         match NodeKey::new(self, &self.secrets[0].proof_resigning_seed, epoch) {
             Some(key) => key.sign_piece(task, geometry, piece, proof.digest),
@@ -424,9 +425,11 @@ mod tests {
 
     const KEY_SEED: [u8; 32] = [9; 32];
     const EPOCH: u64 = 5;
+    const SECRET: [u8; 32] = [1; 32];
+    const OTHER_SECRET: [u8; 32] = [2; 32];
 
-    fn keys(cluster: &str, secret_byte: u8) -> ClusterKeys {
-        ClusterKeys::new(cluster, &[[secret_byte; 32]]).unwrap()
+    fn keys(cluster: &str, secret: [u8; 32]) -> ClusterKeys {
+        ClusterKeys::new(cluster, &[secret]).unwrap()
     }
 
     fn task_and_geometry() -> (TaskId, Geometry) {
@@ -436,7 +439,7 @@ mod tests {
 
     #[test]
     fn a_proof_is_valid_only_for_its_piece() {
-        let ring = keys("lab", 1);
+        let ring = keys("lab", SECRET);
         let node = NodeKey::new(&ring, &KEY_SEED, EPOCH).unwrap();
         let (task, geometry) = task_and_geometry();
         let proof = node.sign_piece(&task, &geometry, PieceIndex(2), PieceDigest::of(b"x"));
@@ -463,8 +466,8 @@ mod tests {
 
     #[test]
     fn another_cluster_or_secret_is_rejected() {
-        let ring = keys("lab", 1);
-        for other in [keys("lab", 2), keys("other", 1)] {
+        let ring = keys("lab", SECRET);
+        for other in [keys("lab", OTHER_SECRET), keys("other", SECRET)] {
             let stranger = NodeKey::new(&other, &KEY_SEED, EPOCH).unwrap();
             assert!(!ring.accepts(&stranger.signer()));
             assert_ne!(ring.sending_key_id(), other.sending_key_id());
@@ -473,10 +476,10 @@ mod tests {
 
     #[test]
     fn a_rotated_ring_accepts_old_and_new() {
-        let old = keys("lab", 1);
-        let new = ClusterKeys::new("lab", &[[2; 32], [1; 32]]).unwrap();
-        let node_before_rotation = NodeKey::new(&old, &[3; 32], 1).unwrap();
-        let node_after_rotation = NodeKey::new(&new, &[4; 32], 1).unwrap();
+        let old = keys("lab", SECRET);
+        let new = ClusterKeys::new("lab", &[OTHER_SECRET, SECRET]).unwrap();
+        let node_before_rotation = NodeKey::new(&old, &KEY_SEED, EPOCH).unwrap();
+        let node_after_rotation = NodeKey::new(&new, &KEY_SEED, EPOCH).unwrap();
         assert!(new.accepts(&node_before_rotation.signer()));
         assert!(new.accepts(&node_after_rotation.signer()));
         assert!(!old.accepts(&node_after_rotation.signer()));
@@ -495,8 +498,8 @@ mod tests {
 
     #[test]
     fn only_a_valid_proof_under_another_secret_is_signed_again() {
-        let [old, new] = [1, 2].map(|byte| keys("lab", byte));
-        let rotated = ClusterKeys::new("lab", &[[2; 32], [1; 32]]).unwrap();
+        let [old, new] = [SECRET, OTHER_SECRET].map(|secret| keys("lab", secret));
+        let rotated = ClusterKeys::new("lab", &[OTHER_SECRET, SECRET]).unwrap();
         let node = NodeKey::new(&old, &KEY_SEED, EPOCH).unwrap();
         let (task, geometry) = task_and_geometry();
         let proof = node.sign_piece(&task, &geometry, PieceIndex(2), PieceDigest::of(b"x"));
@@ -516,7 +519,7 @@ mod tests {
 
     #[test]
     fn events_are_bound_to_their_author() {
-        let ring = keys("lab", 1);
+        let ring = keys("lab", SECRET);
         let node = NodeKey::new(&ring, &KEY_SEED, EPOCH).unwrap();
         let event = GossipEvent {
             author: node.id(),

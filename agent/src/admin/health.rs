@@ -1,5 +1,6 @@
 //! The health report for `/readyz?verbose` and the web page. As in Kubernetes' own servers, there
-//! is one line per check. Failed checks include advice, whose further lines are indented.
+//! is one line per check. The message of a failed check includes advice. If it has several lines,
+//! all but the first are indented.
 //!
 //! A failed check does not make the node unready. A node without peers or a cache still serves its
 //! clients.
@@ -41,8 +42,9 @@ pub(crate) const NOT_CONNECTED_MESSAGE_START: &str = "not connected yet";
 const MISS_WINDOW: Duration = Duration::from_secs(60 * 60);
 
 /// How long the runtime may take to pull a layer from a registry on this host. The agent refuses
-/// requests for such a registry unless it is configured. A layer that the runtime gets within this
-/// time after a refusal is assumed to come from that registry.
+/// requests for such a registry unless the configuration lists it, and the runtime then pulls
+/// directly. A layer that the runtime gets within this time after a refusal is assumed to come from
+/// that registry.
 const LOCAL_PULL_MAX: Duration = Duration::from_secs(60);
 
 /// The most entries that the check `requests` lists. Each stands for the requests to one host that
@@ -89,9 +91,9 @@ pub(super) struct NodeHealth {
     pub(super) trusted_registries: Vec<HostPort>,
     /// The entries of `hijack.hosts`, which are the hosts whose TLS the agent intercepts.
     pub(super) hijack_hosts: Vec<HostPattern>,
-    /// The registries that have refused a client whose request came through a *mirror port*: a port
-    /// of the agent that serves one registry to CRI-O or podman. Such a client then bypasses the
-    /// agent.
+    /// The registries at which a client has failed to sign in through a *mirror port*: a port of
+    /// the agent that serves one registry to CRI-O or podman. Such a client then pulls from the
+    /// registry directly.
     pub(super) registries_refusing_at_mirror: Vec<String>,
     /// The mirror ports for which CRI-O has credentials.
     pub(super) mirrors_with_credentials: Vec<SocketAddr>,
@@ -160,8 +162,9 @@ impl NodeHealth {
                     &admin.bootstrap_addresses(),
                 )
                 .collect(),
-                // `tracker` has the judgement of the node's loop, which changes only during pulls.
-                // `member_reports` probes the members, so its judgement stays valid between pulls.
+                // `tracker` knows whether the node's loop finds this node isolated, which changes
+                // only during pulls. `member_reports` probes the members, so it also knows between
+                // pulls.
                 isolated: admin.tracker.is_isolated()
                     || admin
                         .member_reports
@@ -185,27 +188,31 @@ impl NodeHealth {
         // without the agent. So where images are expected to be imported, layers that the agent has
         // not served are no problem once any client has used the agent.
         let may_be_imported_image = admin.expects_unpulled_images && misses.has_seen_client();
-        // A blob that exceeds the cache can still pass through it if it is split into parts. If the
-        // smallest such blob can be split, all can.
+        // A blob that exceeds the cache can still pass through it in parts. Its reader needs space
+        // for two parts, so splitting helps only a blob that is longer than that. If it helps the
+        // smallest blob that exceeds the cache, it helps all of them.
         let smallest_oversize_bytes = admin.store.max_bytes().saturating_add(1);
-        let fits_any_blob = admin
+        let cache_fits_any_blob = admin
             .sizes
             .is_longer_than_two_parts(smallest_oversize_bytes);
-        // `Failed` means that a registry gave no usable response. Only after such a failure does
-        // `runtime_config_status` report that the agent lacks the runtime's outbound proxy.
-        let has_failures = misses.records().iter().any(|miss| {
+        // `Failed` means that a registry gave no usable response. The cause may be that the runtime
+        // uses an outbound HTTP proxy and the agent does not. `runtime_config_status` reports that
+        // difference only after such a failure.
+        let has_registry_failed = misses.records().iter().any(|miss| {
             miss.reason == MissReason::Failed
-                && miss.is_problem(fits_any_blob)
+                && miss.is_problem(cache_fits_any_blob)
                 && !is_too_old(miss.last_at)
         });
-        let (runtime_problems, configured_at) = match admin.runtime_config_status(has_failures) {
-            RuntimeConfigStatus::Unknown => (None, None),
-            RuntimeConfigStatus::Configured(at) => (None, Some(at)),
-            RuntimeConfigStatus::Problems(text) => (Some(text), None),
-        };
+        let (runtime_problems, configured_at) =
+            match admin.runtime_config_status(has_registry_failed) {
+                RuntimeConfigStatus::Unknown => (None, None),
+                RuntimeConfigStatus::Configured(at) => (None, Some(at)),
+                RuntimeConfigStatus::Problems(text) => (Some(text), None),
+            };
         // The agent refuses to contact a loopback address unless the configuration lists its host.
-        // So an unlisted registry that it has refused is taken to be on this host. Sharing its
-        // images would gain nothing.
+        // So an unlisted registry that it has refused is taken to be on this host. Sharing that
+        // registry's images would gain nothing, so neither the refusals nor the runtime's direct
+        // pulls from it are reported.
         let is_for_local_registry = |miss: &MissRecord| {
             miss.item.is_unconfigured_host && miss.reason == MissReason::Refused
         };
@@ -275,7 +282,7 @@ impl NodeHealth {
             problem_misses: other_misses
                 .into_iter()
                 .filter(|record| {
-                    record.is_problem(fits_any_blob)
+                    record.is_problem(cache_fits_any_blob)
                         && !is_too_old(record.last_at)
                         && !may_be_typo(record)
                 })
@@ -541,7 +548,8 @@ impl NodeHealth {
         ))
     }
 
-    /// Checks that the container runtime pulls through the agent.
+    /// Checks that the container runtime pulls through the agent, and that CRI-O has no credentials
+    /// for a mirror port.
     fn check_clients(&self) -> CheckResult {
         if let Some(mirror) = self.mirrors_with_credentials.first() {
             return Err(format!(
@@ -663,8 +671,8 @@ impl NodeHealth {
     }
 
     /// Returns whether a tunnel's `HOST:PORT` is that of a trusted registry, or matches an entry of
-    /// `hijack.hosts`. Such a tunnel can still be blind if the entry has no port, and the tunnel
-    /// goes to an unusual one.
+    /// `hijack.hosts`. A tunnel that matches an entry can still be blind, if the entry has no port
+    /// and the tunnel goes to an unusual port.
     fn should_be_shared(&self, authority: &str) -> bool {
         Server::https(authority).is_ok_and(|server| {
             let address = server.address();

@@ -4,11 +4,13 @@
 //! Every wait for a peer has a time limit. After that, the reader's next piece comes from the
 //! upstream, which is the *fallback*. The piece is fetched under an *urgent* lease, or without a
 //! lease if no home responds. The home grants an urgent lease regardless of its limits on runs,
-//! unless a member can supply the piece. No fallback is needed while another member is fetching the
-//! piece and makes progress. The home signals that case with `PullPieceResponse::Wait`.
+//! unless it knows a holder of the piece that has not failed this node. No fallback is needed while
+//! another member is fetching the piece and makes progress. The home signals that case with
+//! `PullPieceResponse::Wait`.
 //!
 //! `Downloader::link` is the pull's state towards its home, and makes the calls. A pull is
-//! *homeless* if it has no home to call.
+//! *homeless* if it has no home to call. `Downloader::stalled` times the readers' waits for pieces
+//! that peers have offered.
 
 use std::collections::BTreeMap;
 use std::time::Instant;
@@ -45,6 +47,8 @@ impl Downloader {
         let waits_only_for_slot =
             self.is_waiting_for_slot() && self.neighbours.values().all(Neighbour::is_idle);
         let awaited = self.awaited_pieces();
+        // A sender is waited for if it offers a piece that a reader needs now. If no reader is
+        // waiting, any pending request to the sender counts.
         let is_waited_for = |sender: &Neighbour| match awaited.as_slice() {
             [] => !sender.is_idle(),
             awaited => awaited.iter().any(|waiting| sender.offers(waiting.piece)),
@@ -195,15 +199,17 @@ impl Downloader {
             let Some(neighbour) = self.neighbours.get_mut(&peer) else {
                 continue;
             };
-            // `Unreachable` also stands for a peer that responds but has timed out.
-            if neighbour.record_turn_failure(Some(ErrorKind::Unreachable), now, &mut self.rng) {
+            // `Unreachable` is also the error for a peer that is alive but has not delivered in
+            // time.
+            let kind = Some(ErrorKind::Unreachable);
+            let was_turn_requested = neighbour.record_turn_failure(kind, now, &mut self.rng);
+            if was_turn_requested {
                 self.turn_requests.failed_since_advance += 1;
                 self.actions.push_back(Action::WithdrawTurnRequest { peer });
             }
             let batch_starts: Vec<PieceIndex> = neighbour.requested_batch_starts().collect();
             let mut failed_batches = Vec::new();
             for piece in batch_starts {
-                let kind = Some(ErrorKind::Unreachable);
                 failed_batches.extend(neighbour.record_batch_failure(
                     piece,
                     kind,
@@ -237,9 +243,10 @@ impl Downloader {
     }
 
     /// Forgets the offers of the peers that *withhold* `piece`: they offer it, but have long left a
-    /// turn request unanswered. This applies once the home has leased that piece as urgent in spite
-    /// of those offers. Otherwise the reader would wait for the whole stall timeout again at each
-    /// further piece.
+    /// turn request unanswered. `piece` is the first of a new lease. Nothing happens unless this
+    /// node had asked for it as urgent, so that the home has leased it in spite of those offers. If
+    /// the offers stayed, the reader would wait for the whole stall timeout again at each further
+    /// piece.
     pub(super) fn forget_withheld_offers(&mut self, piece: PieceIndex, now: Instant) {
         if self.link.pull_piece_calls.last_urgent_piece != Some(piece)
             || self.stalled.is_behind_other_pulls(now)
@@ -262,8 +269,9 @@ impl Downloader {
 
     /// Returns the peers to blame for `piece`: those at which this node's request for it has been
     /// pending for at least half the stall timeout. If no peer was asked for the piece, this node's
-    /// requests for a turn count instead. Peers that have only just received the piece are thus not
-    /// blamed. If no peer qualifies, returns all peers that offer the piece.
+    /// requests for a turn count instead. A peer that has only just got the piece, and so has only
+    /// just been asked, is thus not blamed. If no peer qualifies, returns all peers that offer the
+    /// piece.
     fn stalled_peers(&self, piece: PieceIndex, now: Instant) -> Vec<NodeId> {
         let cutoff = now.checked_sub(self.stalled.timeout(&self.tuning) / 2);
         let is_piece_requested = self
@@ -296,8 +304,8 @@ impl Downloader {
 
     /// Fetches `piece` without a lease while no home responds. A reader has to wait again before
     /// each further piece is fetched, so that a frozen home does not make every member fetch
-    /// everything. This state is brief, since a node that reaches no other home becomes its own
-    /// home.
+    /// everything. The time without a responding home is brief, since a node that reaches no other
+    /// home becomes its own home.
     fn fetch_unleased(&mut self, piece: PieceIndex, now: Instant) {
         // An upstream that ignores ranges cannot serve a single piece.
         if !self.upstream_runs.may_start_any_run(now) || self.upstream_runs.ignores_ranges() {

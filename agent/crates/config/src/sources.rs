@@ -104,7 +104,8 @@ fn read_source(
     }
 }
 
-/// Returns whether no source can ever find a member.
+/// Returns whether no source can ever find a member: there is none, or each is a `static` source
+/// without addresses.
 pub(super) fn can_never_find_member(sources: &[SeedSource]) -> bool {
     sources
         .iter()

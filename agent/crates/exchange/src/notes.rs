@@ -1,6 +1,6 @@
-//! Short texts, called *notes*, that one member stores for other members to read. A note's name is
-//! a `TaskId`, so that the note has a home, which stores it. Notes are a best-effort cache in
-//! memory, so any note may be lost.
+//! Short texts, called *notes*, that one member stores for other members to read. A note is no
+//! task, but its name has the type `TaskId`, so that every member can compute a home for it. That
+//! home stores the note. Notes are a best-effort cache in memory, so any note may be lost.
 
 use std::num::NonZeroUsize;
 use std::time::Duration;
@@ -25,9 +25,9 @@ impl Notes {
         Self(Expiring::new(NOTES_MAX, NOTE_LIFETIME))
     }
 
-    /// Handles [`darter_swarm::wire::OpeningFrame::Note`]: stores `text` if there is one, and
-    /// returns the current note with its age. An empty `text` deletes the note. An empty text in
-    /// the result means that there is no note.
+    /// Handles [`darter_swarm::wire::OpeningFrame::Note`]: stores `text` unless it is `None`, and
+    /// returns the current note with its age. `Some` of an empty text deletes the note. An empty
+    /// text in the result means that there is no note.
     pub(crate) fn read_or_write(&self, name: TaskId, text: Option<Vec<u8>>) -> Note {
         match text {
             Some(text) if (1..=NOTE_BYTES_MAX).contains(&text.len()) => self.0.insert(name, text),

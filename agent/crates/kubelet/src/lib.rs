@@ -4,9 +4,9 @@
 //!
 //! [`CredentialProviders`] runs the kubelet's image credential providers, whose passwords belong to
 //! the *node identity*: the role that the node has in its cloud's access management. The caller
-//! decides which requests may use these passwords. If a registry refuses a password, the provider
-//! can be asked for a new one, and [`Renewal`] is the result. [`pull_secret_passwords`] reads an
-//! image pull Secret.
+//! decides which requests may use these passwords. If a registry refuses a password, the caller can
+//! ask the provider for a new one. [`Renewal`] says whether that has yielded a new password.
+//! [`pull_secret_passwords`] reads an image pull Secret.
 //!
 //! | module | subject |
 //! |---|---|

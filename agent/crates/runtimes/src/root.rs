@@ -22,12 +22,13 @@ const FILE_BYTES_MAX: u64 = 1024 * 1024;
 pub(super) struct FsRoot {
     /// The directory at which this process sees the host's `/`.
     root_directory: PathBuf,
-    /// Lets changes be planned without touching the disk. Each path is read as having its text
-    /// here, or as missing if that is `None`.
+    /// Lets changes be planned without touching the disk. For a path in this map, `read` returns
+    /// the map's value instead of the file on disk. `None` stands for a missing file.
     overlay: BTreeMap<PathBuf, Option<String>>,
 }
 
-/// Returns where a host's file lies below `root`, with its symlinks resolved as the host would.
+/// Returns the path at which this process finds the host's `path`, if it sees the host's `/` at
+/// `root`. Symlinks are resolved as the host would resolve them.
 #[must_use]
 pub fn locate_below(root: &Path, path: &Path) -> PathBuf {
     let root = FsRoot::new(root);
@@ -105,7 +106,7 @@ impl FsRoot {
     }
 
     /// Lists the files that match a pattern, sorted by name. The last component may contain one
-    /// `*`. A pattern without one is returned as it is, even if no such file exists.
+    /// `*`. A pattern without `*` is returned as it is, even if no such file exists.
     pub(super) fn files_matching_glob(&self, pattern: &Path) -> anyhow::Result<Vec<PathBuf>> {
         let name = pattern
             .file_name()
@@ -188,7 +189,8 @@ impl FsRoot {
     pub(super) fn write(&self, path: &Path, text: &str, mode: u32) -> anyhow::Result<()> {
         let real_path = self.locate(path);
         let path_for_error = || path.display().to_string();
-        // A symlink is replaced. Its mode is always 0777, which the file must not inherit.
+        // A symlink at `path` is replaced by the file, which counts as new. It must not inherit the
+        // symlink's mode, which is always 0777.
         let existing = fs::symlink_metadata(&real_path)
             .ok()
             .filter(fs::Metadata::is_file);

@@ -5,8 +5,11 @@
 //!
 //! The *checksum* covers the environment variables and the extra files that the chart gives a pod.
 //! The chart writes it into the configuration file too. During a rollout, the mounted file may
-//! already be meant for the pod that will replace this one, and then has another checksum if the
-//! variables or the extra files have changed.
+//! already be meant for the pod that will replace this one. If the variables or the extra files
+//! have changed, the agent can tell, because the file's checksum then differs from `pod_checksum`.
+//!
+//! An agent with a `pod_config_map` *follows* the section `hold` of its configuration file: it
+//! applies changes to that section while it runs.
 
 /// The pod's settings. Outside Kubernetes, none is set.
 #[derive(Clone, Debug, Default, clap::Args)]

@@ -1,5 +1,5 @@
-//! The downloader's inputs from the upstream, and the queries that tell its callers how the pull's
-//! requests to the upstream are going.
+//! The methods that tell a `Downloader`, the state machine of one pull, about the upstream's
+//! responses. Further methods tell its callers how the pull's requests to the upstream are going.
 
 use std::time::Instant;
 
@@ -25,8 +25,9 @@ impl Downloader {
             self.record_trial_piece(piece, now);
             self.record_arrival(piece, now);
         }
-        // Pieces from the upstream are usually new to the swarm, so they are announced at once. The
-        // announcement of a piece from a peer may wait, so that it can cover further pieces.
+        // Pieces from the upstream are usually new to the swarm, so they are offered to the
+        // neighbours at once. The offer of a piece from a peer may wait, so that it can cover
+        // further pieces.
         self.unannounced.announce_by(now);
         self.advance(now);
     }
@@ -61,7 +62,8 @@ impl Downloader {
         if self.is_optional_run(run) {
             self.trial = TrialState::BackingOff(now + times::BACKOFF_MAX);
             self.has_upstream_won_trial = Some(false);
-            // The sample passes on to the node any pause that the upstream has asked for.
+            // The upstream may have asked for a pause. The node collects `sample` from each of its
+            // pulls, and so learns of that pause.
             self.upstream_runs.sample.record_failure(error_class);
             self.upstream_runs.abandon(run);
             return self.advance(now);
@@ -89,8 +91,8 @@ impl Downloader {
     }
 
     /// Handles a pause that another member has reported for the credentials of this node's client.
-    /// This only lets a long pause count as a failure of the upstream. The home's reply, which
-    /// carries the pause, is what delays the requests.
+    /// The only effect is that a long pause counts as a failure of the upstream. This method delays
+    /// no request: the home's reply, which carries the pause, does that.
     pub fn handle_upstream_paused(&mut self, pause: std::time::Duration, now: Instant) {
         self.upstream_runs
             .policy
@@ -160,15 +162,16 @@ impl Downloader {
         self.upstream_runs.open_run_count() + self.upstream_runs.other_pulls_run_count > 0
     }
 
-    /// Whether the home has yet to name the holders.
+    /// Whether the pull still waits for its home's response to Register, which names the holders.
     #[must_use]
     pub fn awaits_holders(&self) -> bool {
         !self.link.had_chance_to_name_holders()
     }
 
-    /// Whether a client of this pull would meet the upstream's rate limit without the agent too.
-    /// That is so if the pull is waiting out that limit, this node has no other request there, and
-    /// no peer is likely to deliver the `awaited` pieces, for which readers are waiting.
+    /// Whether a client of this pull would be rate-limited even if it asked the upstream directly.
+    /// That is so if the pull is waiting out a rate limit, this node has no other request open at
+    /// the upstream, and no peer is likely to deliver the `awaited` pieces, for which readers are
+    /// waiting.
     #[must_use]
     pub fn is_rate_limited_without_agent_too(&self, awaited: &[PieceIndex], now: Instant) -> bool {
         // If this node wants the whole blob, any neighbour counts as a help. If it wants only
@@ -184,8 +187,8 @@ impl Downloader {
     }
 
     /// Returns the ranges that a new run of a scattered pull consists of (see `scatter`), or `None`
-    /// for an ordinary run. A scattered run needs no [`crate::task::Action::ReadBatch`], and its
-    /// pieces may arrive in any order.
+    /// for an ordinary run. The response to a scattered run is read without waiting for
+    /// [`crate::task::Action::ReadBatch`], and its pieces may arrive in any order.
     #[must_use]
     pub fn ranges_of_scattered_run(&self, run: RunId) -> Option<Vec<PieceRange>> {
         self.upstream_runs.scattered_ranges(run)

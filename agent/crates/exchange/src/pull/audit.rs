@@ -1,6 +1,6 @@
-//! An *audit* checks an [`excerpt`] against its blob's digest, once this node has every byte in
-//! either the excerpt or the blob. An excerpt is a second task with the blob's bytes in small
-//! pieces, through which short ranges are shared.
+//! An *audit* checks an [`excerpt`] against its blob's digest, once the stored pieces of the
+//! excerpt and of the blob together cover every byte. An excerpt is a second task with the blob's
+//! bytes in small pieces, through which short ranges are shared.
 //!
 //! The node has every byte after a client has downloaded the blob as a series of short ranges, and
 //! after a whole download that follows some short ranges.
@@ -28,8 +28,8 @@ use super::reads::{Audit, StoredPieceCounts};
 /// Limit on the time for reading and hashing the bytes of one audit.
 const AUDIT_TIMEOUT: Duration = times::LONGEST_WAIT;
 
-/// Byte ranges, each of the stored blob or of its stored excerpt, that together make up the blob's
-/// content.
+/// Byte ranges that together make up a blob's content. Each comes with the stored copy to read it
+/// from, which is the blob or its excerpt.
 type Slices = Vec<(Arc<Blob>, Range<u64>)>;
 
 /// Starts an audit in the background, if one is due, after the pull of a blob or excerpt has ended.
@@ -40,9 +40,9 @@ pub(super) fn start_after_pull(pulls: &Arc<Pulls>, pulled_task: TaskId) {
     }
 }
 
-/// Returns the latest audit of the blob `task`, if it has had one. A new audit starts if the blob
-/// has an excerpt, and the number of stored pieces of either has changed since the last audit. An
-/// audit runs in the background, so that no client can cancel it.
+/// Returns the latest audit of the blob `task`, if it has had one. A new audit starts if a piece of
+/// the blob's excerpt is stored, and the number of stored pieces of the blob or of the excerpt has
+/// changed since the last audit. An audit runs in the background, so that no client can cancel it.
 pub(super) fn latest_or_start(pulls: &Arc<Pulls>, task: TaskId) -> Option<Audit> {
     // Without a digest there is nothing to compare with.
     task.content()?;
@@ -146,8 +146,8 @@ async fn matches_digest(digest: Digest, slices: Slices) -> Result<bool, PullErro
     Ok(verifier.matches_expected())
 }
 
-/// Takes the bytes that `excerpt` has from it, and the others from `blob`. Returns `None` if the
-/// excerpt is empty, or some bytes are in neither.
+/// Lists where to read each byte: from `excerpt` if it has the byte, and otherwise from `blob`.
+/// Returns `None` if the excerpt is empty, or some bytes are in neither.
 fn assemble(excerpt: &Arc<Blob>, blob: Option<&Arc<Blob>>) -> Option<Slices> {
     let geometry = excerpt.geometry();
     let excerpt_pieces = excerpt.stored_pieces();

@@ -31,15 +31,16 @@ pub struct BlobRequest {
     #[serde(rename = "further")]
     pub further_ranges: Vec<Range<u64>>,
     /// Whether the blob is a file, as opposed to a layer. A large file is shared in parts. A layer
-    /// normally stays whole.
+    /// is normally shared as one task.
     #[serde(default)]
     pub is_file: bool,
     /// What the client's ranges and other headers say about its purpose.
     #[serde(default)]
     pub intent: Intent,
-    /// Whether the client can no longer be sent an error status. If the upstream keeps failing, the
-    /// read then waits as long as the pull keeps trying. Otherwise the read gives up before the
-    /// proxy has to send the response's headers.
+    /// Whether no error status can be sent, because the response has begun or there is no client.
+    /// This matters if the upstream keeps failing. With this flag, the read waits as long as the
+    /// pull keeps trying. Without it, the read gives up before the proxy's deadline for sending the
+    /// response's headers.
     #[serde(rename = "holds_out")]
     pub is_response_committed: bool,
     /// Whether the client gets no byte until the whole range has been read and checked. Reading the
@@ -146,12 +147,12 @@ pub struct Intent {
     /// `bytes=100-199`.
     #[serde(rename = "resumes_closed")]
     pub resumes_with_closed_range: bool,
-    /// Whether the client has sent `no-cache`. It then gets its bytes from the upstream, unless a
-    /// digest verifies the cluster's copy.
+    /// Whether the client has sent `no-cache`. It then gets its bytes from the upstream, unless the
+    /// cluster's copy can be checked against a digest.
     #[serde(rename = "is_fresh")]
     pub has_sent_no_cache: bool,
-    /// Whether the client reads in order to fill the cache, and so would rather wait for a slow
-    /// disk than have the blob streamed without being stored.
+    /// Whether the client's purpose is to fill the cache, as in a preheat. The download then waits
+    /// for a slow disk, and the blob does not become stream-only.
     #[serde(rename = "keeps_copy")]
     pub waits_for_slow_disk: bool,
 }

@@ -114,8 +114,9 @@ impl Run {
             // of this piece, and `times::PULSE` to store the batch.
             let next_piece_done_at = clock::now() + 2 * clock::since(piece_began_at) + times::PULSE;
             // The run ends between two pieces if the agent is due to stop before the next piece is
-            // done. The run still finishes if only its last piece is left. The last piece may be
-            // short, and a signed URL may allow no further request for it.
+            // done. The run still finishes if only its last piece is left. That piece may be short
+            // enough to arrive in time. And if the URL is signed, the upstream may refuse a further
+            // request for the piece.
             let has_several_left = piece.0 + 2 < pieces.end();
             if has_several_left && self.pulls.running.stops_before(next_piece_done_at) {
                 break;
@@ -230,6 +231,7 @@ impl Run {
             first: arrival.piece(),
             count: unstored.len() as u32,
         };
+        // Clients read from `_arrivals` until the pieces are stored.
         let (_arrivals, chunks): (Vec<_>, Vec<_>) = unstored.drain(..).unzip();
         self.store_and_report(pieces, chunks.concat()).await
     }
@@ -277,20 +279,19 @@ impl Run {
     }
 }
 
-/// Logs a failed run. The line is a warning only if `is_news`, which says that the error differs
-/// from the pull's previous one, and the run is not optional. Many runs often fail at once, and the
-/// failure of an optional run costs the client nothing. A run is *optional* if it only competes
-/// with peers or with another run, as a hedge does.
+/// Logs a failed run. The caller clears `should_warn` for an error that repeats the pull's previous
+/// one, because many runs often fail at once. It also does so for a run that the pull can do
+/// without, such as a hedge.
 pub(super) fn log_failure(
     task: TaskId,
     request: &UpstreamRequest,
     error: &UpstreamError,
-    is_news: bool,
+    should_warn: bool,
 ) {
     let url = file_name(request);
     // An upstream that serves no ranges can still send the blob in one response, so that error
     // deserves no warning.
-    if is_news && !matches!(error, UpstreamError::RangeNotServed) {
+    if should_warn && !matches!(error, UpstreamError::RangeNotServed) {
         tracing::warn!(%task, url, %error, "fetching pieces from the upstream failed");
     } else {
         tracing::debug!(%task, url, %error, "fetching pieces from the upstream failed");

@@ -33,7 +33,8 @@ const TOKEN_PREFIX: &str = "hf_";
 /// a kind of object storage, whose files need Xet, the hub's chunk-based protocol.
 const REPOSITORY_KINDS: [&str; 4] = ["models", "datasets", "spaces", "kernels"];
 
-/// Parses a request to the hub. The hub's adapter handles every path.
+/// Parses a request to the hub. No path is rejected here as unknown, because the hub's adapter
+/// handles them all.
 fn parse(hub: &Arc<Endpoint>, request: EndpointRequest<'_>) -> Result<Target, Refusal> {
     if has_package_index_credentials(hub, request.headers) {
         request.headers.remove(AUTHORIZATION);
@@ -69,7 +70,7 @@ pub(super) fn is_repository_api_url(hub: &Endpoint, url: &Uri) -> bool {
     kind_and_rest.is_some_and(|(kind, rest)| REPOSITORY_KINDS.contains(&kind) && !rest.is_empty())
 }
 
-/// Returns whether `url` lists the files of a repository.
+/// Returns whether `url` is a call of the hub's API that lists the files of a repository.
 pub(super) fn is_file_listing_url(hub: &Endpoint, url: &Uri) -> bool {
     let is_listing_call = |path: &str| path.contains("/tree/") || path.contains("/paths-info/");
     is_repository_api_url(hub, url) && hub.relative_path(url).is_some_and(is_listing_call)
@@ -84,13 +85,14 @@ pub(super) fn api_url(
     call: &str,
     query: &str,
 ) -> Option<Uri> {
-    let name = repository_path.strip_prefix(hub.base_path())?;
-    // A model's path has no kind (`/org/name`), and all others have one (`/datasets/org/name`). The
-    // API's paths always have one.
+    let path = repository_path.strip_prefix(hub.base_path())?;
+    // A model's path has no kind (`/org/name`), and the path of any other repository begins with
+    // its kind (`/datasets/org/name`). The API's paths always have the kind
+    // (`/api/models/org/name`).
     let has_kind =
-        REPOSITORY_KINDS.contains(&name.split('/').nth(1)?) && name.matches('/').count() > 1;
-    let kind = if has_kind { "" } else { "/models" };
-    hub.upstream_url(&format!("/api{kind}{name}/{call}"), query)
+        REPOSITORY_KINDS.contains(&path.split('/').nth(1)?) && path.matches('/').count() > 1;
+    let added_kind = if has_kind { "" } else { "/models" };
+    hub.upstream_url(&format!("/api{added_kind}{path}/{call}"), query)
         .ok()
 }
 

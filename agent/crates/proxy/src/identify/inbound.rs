@@ -45,20 +45,20 @@ pub(crate) fn needs_heartbeats(version: Version, headers: &HeaderMap) -> bool {
         && Quirks::from_headers(headers).has(Quirk::NeedsHeartbeats)
 }
 
-/// The connection that a request has arrived on. The agent's own requests have none, and set only
-/// the fields that say who makes them.
+/// The connection that a request has arrived on. The agent's own requests have no connection. For
+/// them, only the fields that say who makes the request are set.
 #[derive(Clone, Default)]
 pub(crate) struct Inbound {
     /// Whether the client is known to be on this machine, and so may reach hosts that the
     /// configuration does not name. A loopback client is trusted if the listener is on loopback
-    /// too, or if `is_pass_through_mode` is set. So are the requests that the agent builds for a
-    /// preheat or a forecast.
+    /// too, or if `is_pass_through_mode` is set. The requests that the agent builds for a preheat
+    /// or a forecast are trusted too.
     pub(crate) is_trusted_client: bool,
     /// Whether the client connected over loopback. A browser on this machine does that too,
     /// possibly for a hostile web page.
     pub(crate) is_loopback_client: bool,
-    /// Whether the client is on this host, and has connected to the address that
-    /// `darter node configure` gives a runtime: loopback, or the listener's only address.
+    /// Whether the client is on this host, and has connected to the address that `darter node
+    /// configure` gives a runtime: loopback, or the one IP address to which the listener is bound.
     pub(crate) is_at_runtime_address: bool,
     /// Whether the listener has TLS. A browser then accepts only the host names in the listener's
     /// certificate, which prevents DNS rebinding.
@@ -67,10 +67,11 @@ pub(crate) struct Inbound {
     pub(crate) agent_address: Option<SocketAddr>,
     /// Whether the agent itself makes the request, for a preheat.
     pub(crate) is_preheat: bool,
-    /// Whether the preheat reads in order to fill the cache, and not to fill a held folder.
+    /// Whether the preheat's purpose is to fill the cache, as opposed to a held folder.
     pub(crate) preheat_fills_cache: bool,
-    /// Whether the agent signs in for the client. Only its own requests set this: those of a
-    /// preheat and those with `is_image_confirmation`.
+    /// Whether the agent answers the upstream's challenge itself, instead of returning it to the
+    /// caller. Only the agent's own requests set this: those of a preheat and those with
+    /// `is_image_confirmation`.
     pub(crate) agent_signs_in: bool,
     /// Whether the agent is asking the registry about an image that containerd already has (see the
     /// module `confirm`). `darter status` leaves such requests out.
@@ -136,8 +137,8 @@ impl Inbound {
         if quirks.has(Quirk::NeedsRegistryRealmByProxy) {
             return None;
         }
-        // A proxy's client sends every request to the agent, so the agent can serve a realm whose
-        // URL has the registry's own origin.
+        // A client of the HTTP proxy sends every request through the agent. So the realm's URL can
+        // have the registry's own origin, and the token request still reaches the agent.
         let server = Server::from_url(url).ok()?;
         Some(format!("{}://{}", url.scheme_str()?, server.authority()))
     }
@@ -154,7 +155,7 @@ impl Inbound {
 }
 
 /// Returns the agent's scheme and host as the client sees them. The links in the agent's responses
-/// begin with them, because clients need absolute links.
+/// begin with this origin, because clients need absolute links.
 pub(super) fn agent_origin(scheme: &str, headers: &HeaderMap) -> Result<String, Refusal> {
     let host = headers.get(HOST).and_then(|host| host.to_str().ok());
     let host = host.unwrap_or_default();
@@ -205,19 +206,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_agents_realm_is_named_only_to_clients_that_can_use_it() {
+    fn the_agent_offers_its_token_service_only_to_clients_that_can_use_it() {
         let inbound = Inbound {
             is_tls: true,
             ..Inbound::default()
         };
-        for (header_name, value, is_realm_named) in [
+        for (header_name, value, is_offered) in [
             (
                 "user-agent",
                 "docker/20.10 UpstreamClient(Go-http-client/1.1)",
                 true,
             ),
+            // The next two clients have quirks that rule out the agent's token service.
             ("user-agent", "Go-http-client/1.1", false),
             ("user-agent", "docker/29.4.1 containerd-client/2.2.1", false),
+            // This request has passed a gateway.
             ("x-real-ip", "10.0.0.9", false),
         ] {
             let request = http::Request::builder()
@@ -225,9 +228,10 @@ mod tests {
                 .header(header_name, value);
             let head = request.body(()).map(|request| request.into_parts().0);
             let origin = head.ok().and_then(|head| {
-                inbound.realm_origin(&head, Quirks::from_headers(&head.headers), None)
+                let proxied_url = None;
+                inbound.realm_origin(&head, Quirks::from_headers(&head.headers), proxied_url)
             });
-            assert_eq!(origin.is_some(), is_realm_named, "{value}");
+            assert_eq!(origin.is_some(), is_offered, "{value}");
         }
     }
 }

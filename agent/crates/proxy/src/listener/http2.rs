@@ -48,8 +48,9 @@ const PENDING_RESETS_MAX: usize = 20;
 const LOCAL_RESETS_MAX: usize = 20;
 
 /// Serves requests until the connection ends or is idle for too long. Once `stop` completes, the
-/// connection shuts down gracefully, so open requests may finish. Each request takes one of the
-/// `request_permits`, which all connections share.
+/// connection shuts down gracefully, so open requests may finish. `activity` tracks whether the
+/// client still reads its responses. Each request takes one of the `request_permits`, which all
+/// connections share.
 pub(super) async fn serve<F>(
     mut io: impl Io,
     activity: &Activity,
@@ -101,8 +102,9 @@ pub(super) async fn serve<F>(
         _ = async { tokio::join!(stop, first_request.notified()) } => {
             connection.as_mut().graceful_shutdown();
             let result = connection.await;
-            // The agent keeps reading until the client closes. A closed socket would answer a late
-            // window update with a TCP reset, and drop the bytes that it has not sent yet.
+            // The agent keeps reading until the client closes. If the agent closed its socket, a
+            // late `WINDOW_UPDATE` frame would make the kernel reset the connection, and drop the
+            // response bytes that it has not sent yet.
             drop(timeout(IDLE_TIMEOUT, copy(&mut io, &mut sink())).await);
             result
         }
@@ -126,8 +128,8 @@ pub(super) async fn serve<F>(
 /// notifies `any_request`.
 async fn wait_for_idle(open_requests: &TaskTracker, any_request: &Notify) {
     let mut idle_timeout = HEADERS_TIMEOUT;
-    // `TaskTracker::wait` completes only if the `TaskTracker` is closed. Closing it does not
-    // prevent new requests.
+    // `TaskTracker::wait` completes only if the `TaskTracker` is closed. A closed `TaskTracker`
+    // still tracks new requests.
     open_requests.close();
     while timeout(idle_timeout, any_request.notified()).await.is_ok() {
         open_requests.wait().await;

@@ -34,7 +34,7 @@ const LINKS_MAX: usize = 100_000;
 /// The deepest allowed nesting. An index that links to itself under another name would never end.
 const DEPTH_MAX: usize = 16;
 
-/// An index of 100,000 files takes 10 MiB.
+/// The size limit for one index. An index of 100,000 files takes 10 MiB.
 const INDEX_BYTES_MAX: usize = 32 * 1024 * 1024;
 
 /// How long the body of one index may take to arrive.
@@ -98,7 +98,8 @@ pub(super) async fn run(
     display_mode: DisplayMode,
 ) -> ExitCode {
     let mut root = url.clone();
-    // A link is followed only if it begins with this URL, which therefore has to end in a slash.
+    // A link is followed only if it begins with `root`. Without a final slash, `/pool` would also
+    // match `/pool2`.
     root.set_query(None);
     if !root.path().ends_with('/') {
         root.set_path(&format!("{}/", root.path()));
@@ -328,9 +329,9 @@ async fn fetch_index(context: &GetContext<'_>, url: &Url) -> anyhow::Result<Stri
     }
 }
 
-/// Returns the links that lead below `url`. This skips links to the parent directory, and to the
-/// same index in another sort order. `relative_dir` is the index's local directory, relative to the
-/// output directory.
+/// Returns the links of the index `html` that lead below its `url`. This skips links to the parent
+/// directory, and to the same index in another sort order. `relative_dir` is the index's local
+/// directory, relative to the output directory.
 fn links_below(url: &Url, relative_dir: &Path, html: &str) -> BTreeSet<IndexLink> {
     let Some(pattern) = &*LINK_PATTERN else {
         return BTreeSet::new();

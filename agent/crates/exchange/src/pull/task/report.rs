@@ -16,8 +16,8 @@ use crate::pull::{audit, ended};
 impl PullIo {
     /// Announces in gossip how many quarters of the blob this node has, from 0 to 4.
     pub(crate) fn announce(&self, geometry: Geometry, quarters: u8) {
-        // The slices of a file (its parts or segments) are not announced, because a large file has
-        // thousands.
+        // The tasks that are slices of a file (its parts or segments) are not announced, because a
+        // large file has thousands.
         let gossip = self.context().gossip.as_ref();
         if let Some(gossip) = gossip
             && !self.pull_handle().is_slice_of_file
@@ -26,7 +26,7 @@ impl PullIo {
         }
     }
 
-    /// Logs the pull's summary and adds it to the history.
+    /// Logs the pull's summary, and adds it to this node's history of ended pulls.
     fn record_summary(&self, node: &Node, outcome: &Result<(), PullError>) {
         let blob = &self.pull_handle().blob;
         // A stream-only blob that is not transient is truncated. Its readers continue in parts (see
@@ -105,8 +105,8 @@ impl PullIo {
             distrust::discard_poisoned(&pulls, &self.pull_handle().blob);
             // A client whose connection broke earlier may have wrong bytes, and may resume its
             // download. The task's homes must know of the wrong bytes, so that such a resumption
-            // can be refused. That client's reader has ended and cannot tell the homes, so the pull
-            // does.
+            // can be refused. A reader normally reports wrong bytes to the homes. That client's
+            // reader has already ended, so the pull reports them.
             let report = async move {
                 wrong_bytes::report_wrong_bytes(
                     &pulls,
@@ -141,7 +141,8 @@ impl PullIo {
         let mut sessions = self.sessions;
         let calls = self.calls;
         let mut jobs = self.jobs;
-        // The agent's stop waits for this tokio task, because the task owns the `PullEntry`.
+        // The agent's stop waits for this tokio task, because the task owns `entry`, and the pull
+        // counts as running until that is dropped.
         tokio::spawn(async move {
             let closing = async {
                 sessions.close().await;

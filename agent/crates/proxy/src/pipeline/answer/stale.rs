@@ -18,8 +18,8 @@ use crate::respond;
 /// The delay between two tries to serve a stale response while a member is in a hot restart.
 const HOT_RESTART_RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// A *candidate*, which is a route whose facts may yield a stale response, and the client's request
-/// as it is sent on that route.
+/// A candidate, paired with the client's request as it is sent on the candidate's route. A
+/// *candidate* is a route whose facts may yield a stale response.
 pub(super) type CandidateRequest = (Candidate, Arc<ClientRequest>);
 
 pub(super) struct StaleResponder<'a> {
@@ -67,9 +67,9 @@ impl StaleResponder<'_> {
                     return Some((request.clone(), Box::new(outcome)));
                 }
             }
-            // The only member that has the facts or the bytes may be in a hot restart. A client
-            // that has got a 429 does not wait for that member, and neither does one to which the
-            // policy `when_registry_down: deny` applies.
+            // The only member that has the facts or the bytes may be in a hot restart. A request
+            // does not wait for that member if the upstream has answered its last attempt with a
+            // 429, or if `when_registry_down: deny` forbids stale responses.
             let does_not_wait = |(candidate, request): &CandidateRequest| {
                 candidate.policy == WhenRegistryDown::Deny || request.is_rate_limited()
             };
@@ -108,8 +108,9 @@ impl StaleResponder<'_> {
             .route_info()
             .is_some_and(|route| route.mutable_ref.is_some());
         // A tag or branch may have moved, so every stale response for one is logged. Other content
-        // is logged once per name until its entry in `recently_logged_stale` expires, and
-        // challenges and tokens once per host.
+        // is logged once per name. Challenges and tokens, which have no `confirmed_at`, are logged
+        // once per host. A name or host is logged again after its entry in `recently_logged_stale`
+        // has expired.
         let should_log = match confirmed_at {
             Some(_) => {
                 self.recently_logged_stale
