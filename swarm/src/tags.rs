@@ -7,9 +7,12 @@
 //! ([`AcceptHash`]). A registry may choose its response by those types, so clients that accept
 //! different types never share a variant.
 //!
-//! A tag's entry grants no access. The grants for a tag are cached too, in an entry of their own
-//! ([`TagId::id_for_grants`]), with one variant per set of credentials and media types. Each caller
-//! specifies the maximum age that it accepts, and supplies the current time.
+//! A tag's entry says only what the tag resolves to, and not who may read it. The grants for the
+//! tag are cached in a second entry ([`TagId::id_for_grants`]). That entry has one variant for each
+//! combination of credentials and accepted media types ([`AcceptHash::with_credential`]). A result
+//! in such a variant means that the registry has served the manifest for those credentials.
+//!
+//! Each lookup specifies the maximum age of a result that it accepts.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -25,13 +28,14 @@ use crate::times;
 pub const TAG_TTL_MAX: Duration = Duration::from_secs(24 * 3600);
 
 /// Limit on tags. At the limit, the least recently used one is evicted and must be resolved again.
-/// The cache takes about 12 MiB if each tag has as many variants as it may, and 2 MiB with the
+/// A full cache takes about 12 MiB if each tag has [`VARIANTS_MAX`] variants, and 2 MiB with the
 /// usual one or two.
 pub const TAGS_MAX: usize = 4096;
 
-/// Limit on variants per tag. Each container runtime sends an `Accept` header of its own, and there
-/// are about this many runtimes. The limit also applies to the variants of a tag's grants. At the
-/// limit, the least recently used variant is evicted.
+/// Limit on variants per tag. Each client program, such as containerd or docker, sends an `Accept`
+/// header of its own, so a tag needs one variant for each program that requests it. The limit also
+/// applies to the variants of a tag's grants. At the limit, the least recently used variant is
+/// evicted.
 pub const VARIANTS_MAX: usize = 8;
 
 /// Maximum manifest length. Registries reject larger ones.
@@ -54,8 +58,8 @@ impl TagId {
         &self.0
     }
 
-    /// The id of the grants for this tag. It differs from the tag's, so that a flood of credentials
-    /// cannot evict the tag's own variants.
+    /// The id of the entry that has the grants for this tag. It differs from the tag's id, so that
+    /// the grants of many different credentials cannot evict the tag's own variants.
     #[must_use]
     pub fn id_for_grants(&self) -> Self {
         Self(blake3::derive_key("darter grants v1", &self.0))
@@ -87,9 +91,9 @@ impl AcceptHash {
         Self(hash("darter accept v1", fields))
     }
 
-    /// The variant, among the grants of `tag`, for clients that accept these media types, and whose
-    /// credentials have the hash `credential`. Someone who lacks the secret `key` cannot use the
-    /// result to guess a password.
+    /// Returns the hash that selects a variant in the entry with the grants for `tag`. That variant
+    /// is for clients that accept these media types, and whose credentials have the hash
+    /// `credential`. Someone who lacks the secret `key` cannot use the result to guess a password.
     #[must_use]
     pub fn with_credential(&self, key: &[u8; 32], tag: &TagId, credential: &[u8; 32]) -> Self {
         Self(*blake3::keyed_hash(key, [tag.0, self.0, *credential].as_flattened()).as_bytes())
@@ -174,8 +178,8 @@ pub enum TagUpdate {
         /// The time since the registry was asked.
         age: Duration,
     },
-    /// The member that was told to ask the registry got no usable response. The other members ask
-    /// for themselves.
+    /// The member that was told to ask the registry got no usable response. Each of the other
+    /// members then asks the registry itself.
     Failed {
         /// The media types of the request.
         accepts: AcceptHash,
@@ -235,8 +239,8 @@ impl Default for TagCache {
 
 impl TagCache {
     /// Looks up a tag for the member `from`, which accepts results younger than `max_age`. A member
-    /// that is told to ask the registry has [`times::GONE`] to report back, before another is told
-    /// to.
+    /// that is told to ask the registry must report the result within [`times::GONE`]. After that
+    /// time, the next member that looks up the tag is told to ask.
     ///
     /// For [`times::GONE`] after a failure, no member has to wait for another. The usual failure is
     /// a 401 with a challenge, which each client must get for itself. If members asked one after
@@ -267,8 +271,9 @@ impl TagCache {
         }
         match &mut variant.asker {
             Some(asker) if is_recent(asker.since) => {
-                // The delay grows with the number of deferred lookups, which bounds the rate of the
-                // waiting members' calls. `times::SILENCE` is used only for its length.
+                // The delay grows with each deferred lookup, so that many waiting members do not
+                // flood this home with retries. `times::SILENCE` is the longest delay only because
+                // its length fits. No silent member is detected here.
                 let retry_after = times::POLL_INTERVAL_PER_MEMBER
                     .saturating_mul(asker.deferred_lookups)
                     .clamp(times::REPEAT_DELAY_MIN, times::SILENCE);
@@ -352,7 +357,8 @@ impl TagCache {
                     variant.failed_at = Some(now);
                 }
             }
-            // Record this even for an unknown tag, since an outdated result may be on its way.
+            // Record the invalidation even for a tag that is not cached, because a member may still
+            // report a result that it has got from the registry before.
             TagUpdate::Forget => {
                 self.tags.remove(&tag);
                 self.invalidated.insert(tag, now);

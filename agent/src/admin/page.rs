@@ -1,5 +1,5 @@
-//! The web page, which shows the agent's activity and problems. Its files are embedded in the
-//! binary, and it loads nothing external.
+//! The admin port's web page, which shows the agent's activity and problems. Its files are embedded
+//! in the binary, and it loads nothing external.
 //!
 //! `feed` supplies the page's live data.
 

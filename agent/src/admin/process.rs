@@ -4,8 +4,8 @@
 //! An environment can contain anything, so values are only shown for variables that are not meant
 //! to hold a secret. Other variables are listed by name (security rule S16).
 //!
-//! Dragonfly's profiler, `/debug/pprof`, has no counterpart here. It is part of Go's standard
-//! library.
+//! Dragonfly's profiler, `/debug/pprof`, has no counterpart here, because Dragonfly gets that
+//! profiler from Go's standard library.
 
 use std::ffi::OsString;
 
@@ -68,17 +68,19 @@ fn redact_variables(variables: impl Iterator<Item = (OsString, OsString)>) -> Ve
     let mut redacted: Vec<String> = variables
         .map(|(name, value)| {
             let name = name.to_string_lossy();
-            // No setting is a secret, because secrets and keys come from files. But an unknown
-            // variable such as `DARTER_SECRET` may hold a secret, and the agent can run with such a
-            // variable, in pass-through mode. An operator may also have put a secret into a setting
-            // that expects the path of the secret's file.
+            // No setting is a secret, because secrets and keys come from files. But an operator may
+            // have put a secret into a variable that darter does not know, such as `DARTER_SECRET`.
+            // The configuration is then unusable, but the agent still runs, in pass-through mode.
+            // An operator may also have put a secret into a setting that expects the path of the
+            // secret's file. The variables for such settings end in `_FILE` or `_KEY`.
             let expects_secret_file = name.ends_with("_FILE") || name.ends_with("_KEY");
             let is_harmless_setting = darter_config::is_known_variable(&name)
                 && !(expects_secret_file && darter_config::may_be_secret(value.as_ref()))
                 && !darter_config::looks_like_secret(&value.to_string_lossy());
             let is_safe = is_harmless_setting || SAFE_VARIABLES.contains(&&*name);
             let value = if is_safe {
-                // The value may be a URL. `redact` hides only its user info, query and tokens.
+                // The value may be a URL with secrets in it. `redact` hides the URL's user info,
+                // its query and any token in its path, and leaves the rest readable.
                 redact(value.display())
             } else {
                 REDACTED.to_owned()
@@ -108,6 +110,7 @@ mod tests {
             ("REGISTRY_PASSWORD", "s3cret"),
             ("AWS_SECRET_ACCESS_KEY", "s3cret"),
             ("HTTPS_PROXY", "http://user:s3cret@proxy:3128"),
+            // These two names only resemble the safe ones `PATH` and `DARTER_VERIFY`.
             ("PATHS", "s3cret"),
             ("darter_verify", "s3cret"),
             ("DARTER_SECRET", "s3cret"),

@@ -32,13 +32,10 @@ pub async fn forget(args: &ForgetArgs) -> anyhow::Result<()> {
         "'{}' is not a tagged image; a digest always refers to the same content",
         args.image
     );
+    let no_body = Value::Null;
     let (status, _) = args
         .agent
-        .request_json(
-            Method::DELETE,
-            &format!("/api/v1/tags/{name}"),
-            &Value::Null,
-        )
+        .request_json(Method::DELETE, &format!("/api/v1/tags/{name}"), &no_body)
         .await?;
     if !status.is_success() {
         bail!("the agent did not forget {name}: {status}");

@@ -58,7 +58,7 @@ pub(super) async fn fetch(
 
 /// Stores the hub's documents beside an entry's folder, where the cache cannot evict them. The
 /// *documents* are the responses of the model hub's API that list the revision's files and describe
-/// the revision.
+/// the revision. Each is given with the task under which the swarm shares it.
 pub(super) async fn store_hub_documents(
     context: &HoldContext,
     entry_name: &str,
@@ -80,17 +80,19 @@ pub(super) async fn store_hub_documents(
             task: Some(task),
             has_version: true,
         };
-        // The document's file is checked against the hash saved beside it, and the swarm then
-        // serves the document from that file.
+        // `replace_documents` has saved a hash beside the document's file. This call checks the
+        // file against that hash, and then lets the swarm serve the document from the file.
         download::start_serving_from_file(context, &document, HashCheck::Needed).await?;
         stored.push(document);
     }
     Ok(stored)
 }
 
-/// Returns whether the folder has all its files, and no file is known to be damaged. If the swarm
-/// does not serve a shared file from the folder at the moment, this hashes the file and makes the
-/// swarm serve it again. Fails if that file is damaged.
+/// Returns whether the folder has all its files, and no file is known to be damaged.
+///
+/// Peers can download the files and documents that have a task. If this node does not serve one of
+/// those from its file at the moment, this function hashes that file and then serves it again.
+/// Fails if the hash shows that the file is damaged.
 pub(super) async fn check_and_resume_sharing(
     context: &HoldContext,
     entry_name: &str,

@@ -6,11 +6,12 @@
 //! and a user, so members with another URL or user continue. The fields and parameters named
 //! `registry` hold such a key.
 //!
-//! A member can lie, and a false pause stalls the pull. One member's report therefore counts for
-//! [`times::STALE`] and two members' reports for [`times::FORGET_AFTER`]. That time begins at a
-//! member's first report, and begins anew at most once per [`times::LONGEST_WAIT`]. Reports from
-//! three members count in full, up to [`times::BACKOFF_MAX`]. If a pause ends too early, other
-//! members get the same response and add their reports.
+//! A member can lie, and a false pause stalls the pull. A pause that only one member reports
+//! therefore lasts at most [`times::STALE`], and one that two members report lasts at most
+//! [`times::FORGET_AFTER`]. This *trust period* begins at a member's first report, and begins anew
+//! at most once per [`times::LONGEST_WAIT`]. A pause that three members report lasts as long as
+//! they say, up to [`times::BACKOFF_MAX`]. If a trust period cuts a real pause short, other members
+//! contact the registry, get the same response, and add their reports.
 //!
 //! The other members are also paused while a registry is still *preparing* its response to one
 //! member.
@@ -22,11 +23,12 @@ use darter_tracker::{NodeId, Pause, UpstreamKey};
 
 use crate::times;
 
-/// The limit on a task's keys with reports. Reports for further keys are ignored until old reports
-/// expire.
+/// The limit on the [`UpstreamKey`]s for which one task has reports. Reports for further keys are
+/// ignored until old reports expire.
 const KEYS_MAX: usize = 8;
-/// The limit on the reports per key. Those of further members are ignored until old reports expire.
-/// It also limits the entries of `Pauses::preparing`, which never expire.
+/// The limit on the reports per key, of which each member has at most one. The reports of further
+/// members are ignored until old reports expire. This constant also limits the entries of
+/// `Pauses::preparing`, which never expire.
 const REPORTS_MAX: usize = 64;
 
 /// The pauses reported for one task.
@@ -49,7 +51,8 @@ struct PendingResponse {
 
 #[derive(Clone, Copy, Debug)]
 struct PauseReport {
-    /// When the member first reported the pause within the last [`times::LONGEST_WAIT`].
+    /// The start of this member's trust period, which is the time of its first report. A report
+    /// that comes at least [`times::LONGEST_WAIT`] later counts as a first report again.
     first_at: Instant,
     /// The end of the pause according to this member.
     until: Instant,
@@ -60,10 +63,12 @@ struct PauseReport {
 const TRUST_PERIODS: [Duration; 3] = [times::STALE, times::FORGET_AFTER, times::LONGEST_WAIT];
 
 impl PauseReport {
-    /// Returns the end of the pause that `reports` jointly support.
+    /// Returns the end of the pause that `reports` jointly support. For example, two simultaneous
+    /// reports of 60 s and 100 s give a pause of 30 s, the trust period for two members. With a
+    /// third report of 80 s, the pause lasts 60 s, which all three members claim.
     fn agreed_end<'a>(reports: impl Iterator<Item = &'a Self> + Clone) -> Option<Instant> {
-        // With the reported ends sorted from the latest, the one at `index` is the latest time
-        // until which `index + 1` members all claim a pause.
+        // The trust period at `index` needs `index + 1` members. If the reported ends are sorted
+        // with the latest first, that many members claim a pause until the end at `index`.
         let end_for_period = |(index, trust_period): (usize, Duration)| {
             let mut ends: Vec<Instant> = reports
                 .clone()
@@ -120,6 +125,7 @@ impl Pauses {
         if !self.preparing.contains_key(&from) && self.preparing.len() >= REPORTS_MAX {
             return;
         }
+        // The member must repeat its report to make the others wait longer than `times::STALE`.
         let until = now + pause.left.min(times::STALE);
         let pending = self.preparing.entry(from).or_insert(PendingResponse {
             registry: pause.registry,
@@ -141,8 +147,8 @@ impl Pauses {
     }
 
     /// Returns the remaining pause of `registry`, or the longest pause of any registry if
-    /// `registry` is `None`. The wait for a registry that is preparing its response counts as a
-    /// pause.
+    /// `registry` is `None`, which means that the calling member has not named its registry. The
+    /// wait for a registry that is preparing its response counts as a pause.
     #[must_use]
     pub fn remaining(&self, registry: Option<UpstreamKey>, now: Instant) -> Option<Pause> {
         let matching = self
@@ -205,7 +211,7 @@ mod tests {
         assert_eq!(
             pauses.remaining(None, now),
             Some(pause(3)),
-            "the pause also applies to an unknown registry"
+            "the pause also applies to a member that has not named its registry"
         );
         assert_eq!(
             pauses.remaining(Some(UpstreamKey(2)), now),

@@ -1,5 +1,5 @@
-//! The replay window for the gossip datagrams of one *salt*. That is a random value which a sender
-//! generates at each start, and puts in each datagram ([`super::seal`]).
+//! The replay window for the gossip datagrams of one *salt*. A salt is a random value that a sender
+//! generates each time it starts, and puts in each datagram ([`super::seal`]).
 //!
 //! Each datagram carries a counter. A counter is accepted once, and only while it is less than
 //! [`WINDOW_SIZE`] below the highest one seen.
@@ -114,6 +114,7 @@ mod tests {
             let mut seen = BTreeSet::from([3000]);
             let mut highest_counter = 3000u64;
             for (step_kind, distance) in steps {
+                // A step goes slightly ahead, back, or far ahead.
                 let counter = match step_kind {
                     0 => highest_counter + distance % 5,
                     1 => highest_counter.saturating_sub(distance),

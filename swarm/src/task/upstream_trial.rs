@@ -18,17 +18,20 @@ use crate::home::lease::RUN_BYTES_MAX;
 use crate::times;
 use crate::tuning::FAR_FASTER_FACTOR;
 
-/// A first trial fetches one in this many of the blob's pieces, and at least two.
+/// The blob's number of pieces is divided by this to get the length of a first trial, which is at
+/// least two pieces.
 const FIRST_TRIAL_DIVISOR: u32 = 64;
 
 /// The factor by which a run grows after each trial that the upstream wins.
 const TRIAL_GROWTH_FACTOR: u32 = 4;
 
-/// A PullPiece call to the home lists the runs that its caller lacks. This flag in that list
-/// precedes the run that is requested as a trial. It is an empty run, like a
-/// [`darter_tracker::Mark`]. Its `first` is not a piece, but the number that tells it from other
-/// flags. A home of an earlier release ignores the flag, and replies with the peers that have those
-/// pieces.
+/// Marks the request for a trial. A PullPiece call to the home has a list `lacking`, with the
+/// ranges of pieces that the caller lacks. To request a trial, the list ends with this flag and
+/// then the trial's run.
+///
+/// The flag is encoded as an empty range, as a [`darter_tracker::Mark`] is. Its `first` is not a
+/// piece, but the number that tells it from other flags. A home of an earlier release ignores the
+/// flag, and replies with the peers that have the run's pieces.
 const TRIAL_FLAG: PieceRange = PieceRange {
     first: PieceIndex(4),
     count: 0,
@@ -43,8 +46,9 @@ pub(crate) fn requested_run(lacking: &[PieceRange]) -> Option<PieceRange> {
 }
 
 impl Downloader {
-    /// Plans a trial if one is possible, because the peers send to this node so slowly.
-    /// `has_won_other_trial` is whether the upstream has just won a trial of another pull.
+    /// Handles the node's finding that its peers are slow, and plans a trial if one is possible.
+    /// `peers_bytes_per_second` is the rate of all peers together. `has_won_other_trial` is whether
+    /// the upstream has just won a trial of another pull.
     pub(crate) fn handle_slow_peers(
         &mut self,
         peers_bytes_per_second: u64,
@@ -64,8 +68,8 @@ impl Downloader {
         let piece_bytes = f64::from(self.geometry.piece_size().bytes());
         let peers_time_per_piece =
             Duration::from_secs_f64(piece_bytes / peers_bytes_per_second.max(1) as f64);
-        // This node does not learn all pieces of an exporter, but only the few that the home tells
-        // it to import. So with an exporter, all wanted pieces count as offered.
+        // This node does not learn which pieces an exporter has, apart from the few that the home
+        // tells it to import. So if the pull has an exporter, all wanted pieces count as offered.
         let has_exporters = self.has_exporters();
         let offered_count = self
             .pieces_to_request()
@@ -78,9 +82,10 @@ impl Downloader {
         let measurable_piece_count_min = times::SIGN_OF_LIFE
             .div_duration_f64(peers_time_per_piece)
             .ceil() as u32;
-        // Peers below `SLOW_PEERS_BYTES_PER_SECOND` are slow on any network. Faster ones count as
-        // slow only because the node has measured a far higher rate before. A trial against those
-        // is lengthened until it can be measured, but to no more than half of the offered pieces.
+        // Peers below `SLOW_PEERS_BYTES_PER_SECOND` are slow on any network, and the trial keeps
+        // its default length. Faster peers count as slow only because the node has measured a far
+        // higher rate before. The trial is then lengthened to `measurable_piece_count_min`, but to
+        // no more than half of the offered pieces.
         let piece_count = if peers_bytes_per_second >= SLOW_PEERS_BYTES_PER_SECOND {
             default_piece_count.max(measurable_piece_count_min.min(offered_count / 2))
         } else {
@@ -175,8 +180,8 @@ impl Downloader {
         }
     }
 
-    /// Ends a trial as lost for the upstream, if the peers would have sent its pieces by now.
-    /// Returns the trial's last piece, by which the caller finds the run.
+    /// Ends a running trial if the peers would have sent its pieces by now. The upstream has then
+    /// lost the trial. Returns the trial's last piece, by which the caller finds the run.
     pub(super) fn take_lost_trial(&mut self, now: Instant) -> Option<PieceIndex> {
         let TrialState::Running(trial, run, Some(first_piece_at)) = self.trial else {
             return None;
@@ -197,8 +202,8 @@ impl Downloader {
         if !run.contains(piece) {
             return;
         }
-        // The clock starts when the first piece has arrived, because the time until then includes
-        // setting up the connection.
+        // The measurement starts when the first piece has arrived, because the time until then
+        // includes setting up the connection. `peers_time` therefore leaves out one piece too.
         let first_piece_at = first_piece_at.unwrap_or(now);
         let peers_time = trial.peers_time_per_piece * (run.count - 1);
         let piece_count_max =
@@ -209,7 +214,8 @@ impl Downloader {
         }
         let has_won =
             now.saturating_duration_since(first_piece_at) * FAR_FASTER_FACTOR <= peers_time;
-        // A single piece measures nothing.
+        // A run of a single piece measures nothing, because both times are zero. Its win is not
+        // reported to the node, and only leads to a longer trial.
         if run.count > 1 {
             self.has_upstream_won_trial = Some(has_won);
         }

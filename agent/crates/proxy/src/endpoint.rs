@@ -19,17 +19,19 @@ use crate::outcome::Refusal;
 pub struct EndpointSettings {
     /// The upstream's URL, including any base path.
     pub url: Uri,
-    /// Whether the operator has set the URL. If not, the registry mirror (`identify::mirror`) takes
-    /// precedence: a request below the endpoint's prefix goes to the mirror if a server to mirror
-    /// is given, whether by the request's `ns` parameter, by its port or by
-    /// `registry_mirror.remote`.
+    /// Whether the operator has set `url`, as opposed to leaving the default.
+    ///
+    /// An endpoint with its default URL yields to the registry mirror (`identify::mirror`). A path
+    /// such as `/hf/a` then goes to the mirrored server, if there is one for the request. That
+    /// server is named by the request's `ns` parameter, by the agent's port on which the request
+    /// arrives, or by `registry_mirror.remote`.
     pub is_url_configured: bool,
 }
 
 /// An upstream that the agent mirrors below a path prefix.
 #[derive(Debug)]
 pub(crate) struct Endpoint {
-    /// The path of the agent below which the upstream appears.
+    /// The path of the agent below which the upstream appears, such as `/hf`.
     pub(crate) prefix: &'static str,
     /// The upstream's URL, including any base path.
     pub(crate) url: Uri,
@@ -90,7 +92,8 @@ impl Endpoint {
             agent_origin,
             agent_path_prefix: self.prefix.to_owned(),
             upstream_base_path: self.base_path().to_owned(),
-            // Only the URLs of a registry mirror have an `ns` parameter to repeat.
+            // Only a request to the registry mirror has an `ns` parameter, which the mapped URLs
+            // would have to carry too.
             ns_parameter: None,
         }
     }

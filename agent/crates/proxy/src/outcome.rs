@@ -31,7 +31,8 @@ pub struct Reply {
 /// Where the body of a reply comes from.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ServedFrom {
-    /// The swarm serves the body, as this task. A file of unknown length has no single task.
+    /// The swarm serves the body, as this task. The task is `None` for a file of unknown length,
+    /// because each of its segments is a task of its own.
     Swarm(Option<TaskId>),
     /// The content bypasses the swarm for this reason. The string has details, and may be empty.
     Missed(MissReason, String),
@@ -97,8 +98,9 @@ pub enum Failure {
         /// The status at the end of any redirects.
         status: StatusCode,
         /// The response for the client. If the agent has followed redirects and their target has
-        /// refused it, that server may still accept the client. This is then the first redirect, so
-        /// that the client can follow it itself.
+        /// refused the agent, that target may still accept the client. This field then holds the
+        /// first redirect instead of the refusal, so that the client can follow the redirects
+        /// itself.
         response: Box<Response<ResponseBody>>,
     },
     /// The upstream has sent no response that the client could be given.
@@ -127,8 +129,8 @@ impl Failure {
         }
     }
 
-    /// Returns whether the failure stems from the upstream, so that another upstream might succeed.
-    /// The upstream's refusals count too.
+    /// Returns whether the failure stems from the upstream, so that the same request might succeed
+    /// at another upstream. The upstream's refusals count too.
     pub(crate) fn stems_from_upstream(&self) -> bool {
         self.error_class().is_some()
             || matches!(self, Self::RefusedByAgent(Refusal::DigestMismatch(_)))
@@ -236,7 +238,8 @@ pub enum Refusal {
          configuration, or use an IP address"
     )]
     UnknownHostName,
-    /// A web page has caused the request.
+    /// A browser has sent the request on behalf of a web page, as its `Sec-Fetch-Site` header
+    /// shows.
     #[error("this agent serves no web pages")]
     RequestFromWebPage,
     /// The request would write to a host that the agent knows only from a link in a page of a
@@ -257,8 +260,9 @@ pub enum Refusal {
          darter status"
     )]
     PassThroughMode,
-    /// The request is for an endpoint, but this port does not serve endpoints to this client. They
-    /// are served on their own port, and on the proxy's port only if that is on loopback.
+    /// The request is for an endpoint, but this port does not serve endpoints to this client.
+    /// Endpoints are served on their own port (`endpoints.listen`). The proxy's port serves them
+    /// only if it listens on loopback.
     #[error(
         "models and packages are served only to this host, and only if proxy.listen is on \
          loopback: set endpoints.listen to serve them to other clients, such as pods"
@@ -272,8 +276,8 @@ pub enum Refusal {
     /// The request exceeds the limit on header fields.
     #[error("the request has too many header fields")]
     TooManyHeaders,
-    /// The client stalled in the middle of its request. The registry must discard the bytes that it
-    /// has received.
+    /// The client stalled in the middle of its request body, so the upstream has received only a
+    /// part of that body.
     #[error(transparent)]
     ClientStalled(StalledRequest),
     /// The client may not reach this host through the proxy.
@@ -310,7 +314,8 @@ pub enum Refusal {
     /// The bytes from the registry or a peer do not match the digest.
     #[error("the blob does not match its digest")]
     DigestMismatch(#[source] BoxError),
-    /// The client resumes a download that may contain wrong bytes. It must start again.
+    /// The client resumes a download, but the bytes that it has received earlier may be wrong. It
+    /// must start again from the first byte.
     #[error("the bytes received earlier may be damaged: delete them, and download the file anew")]
     UnsafeResume,
     /// The client deletes a manifest whose digest it may have got from a stale response for a tag.
@@ -327,9 +332,10 @@ pub enum Refusal {
     /// that an agent has put into a challenge.
     #[error("no registry has named this token service: request the image again")]
     UnknownRealm,
-    /// The client answers a challenge that the agent has issued in place of a registry that did not
-    /// respond, but cannot get a substitute token. The client asks for more than the right to pull,
-    /// names no image, or has credentials with which the agent cannot sign in.
+    /// The agent has issued a challenge in place of a registry that did not respond. The client now
+    /// asks for a token, but the agent cannot issue a substitute token. That happens if the client
+    /// asks for more than the right to pull, if it names no image, or if the agent cannot sign in
+    /// with its credentials.
     #[error("the registry has not answered, so tokens are issued only for pulls")]
     NoSubstituteToken,
 }

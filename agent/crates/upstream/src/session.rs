@@ -1,9 +1,10 @@
 //! A sign-in session: the state of the agent's sign-in at one repository, for one set of
 //! credentials.
 //!
-//! A token stays valid after its password has been revoked. A container runtime therefore uses a
-//! token only for the pull that it was fetched for, and so does a sign-in session. In this module,
-//! *pull* is short for an image pull: a client's series of requests for one image.
+//! A token stays valid after its password has been revoked. A container runtime uses a token only
+//! for the pull that it was fetched for, so a revoked password fails at the next pull. A sign-in
+//! session does the same. In this module, *pull* is short for an image pull: a client's series of
+//! requests for one image.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -13,8 +14,8 @@ use tokio::time::Instant;
 
 use crate::auth::Secret;
 
-/// A pull is over once it has had no open request for this long. The grants that the proxy has
-/// cached for the pull have expired by then.
+/// A pull is over once it has had no open request for this long. The proxy caches a grant for the
+/// same time (`GRANT_TTL`), so by then it has to ask the registry again anyway.
 const PULL_IDLE_MAX: Duration = Duration::from_secs(60);
 
 /// An `Authorization` that a registry has accepted.
@@ -96,6 +97,7 @@ mod tests {
             (&password, false, PULL_IDLE_MAX, true),
         ] {
             let mut session = SignInSession::default();
+            // The first request always joins. Unless its guard is kept, that request ends at once.
             let _open_request_guard = is_request_open.then_some(session.join_image_pull(now));
             session.accepted = Some(accepted.clone());
             session.join_image_pull(now + idle);

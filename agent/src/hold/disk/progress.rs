@@ -3,8 +3,8 @@
 //! `hold`, the configuration's list of the content that a node must always have.
 //!
 //! The directory of each entry has a file `progress`. Its first line identifies the revision. Each
-//! further line is a `HeldFile` in JSON. The file is not synced, because a lost line only causes a
-//! further request.
+//! further line is a `HeldFile` in JSON. The file is not synced, because a lost line only makes the
+//! next attempt request that line's file again.
 
 use std::fs::{self, File};
 use std::io::{self, Write as _};

@@ -21,9 +21,9 @@ use super::search::HolderSearch;
 use super::view::AgentView;
 use crate::messages::{tracker_by_messages, unreachable_home_error};
 
-/// The most blobs of one manifest whose homes are dialled before the client requests any blob. This
-/// is more than a client requests at once, and keeps a manifest with a thousand layers from causing
-/// a thousand handshakes.
+/// The limit on the blobs of one manifest to whose homes [`GossipTracker::preconnect`] connects in
+/// advance. It is more blobs than a client requests at once, and keeps a manifest with a thousand
+/// layers from causing a thousand handshakes.
 const PRECONNECTED_BLOBS_MAX: usize = 16;
 
 /// An input to the node's loop.
@@ -39,7 +39,8 @@ pub(crate) enum TrackerEvent {
 pub struct GossipTracker {
     pub(crate) view: Arc<AgentView>,
     pub(crate) search: Arc<HolderSearch>,
-    /// Announces each task whose home is this node, when a member reports it as complete.
+    /// Tells subscribers within this agent when a member reports that it has completed a task whose
+    /// home is this node.
     pub(crate) completed: broadcast::Sender<(TaskId, Geometry)>,
     pub(crate) events: mpsc::Sender<TrackerEvent>,
     /// The loop's latest knowledge of which members respond.
@@ -64,8 +65,8 @@ impl GossipTracker {
     }
 
     /// Connects to the homes of tasks that may be requested soon, so that the first call needs no
-    /// handshake. Nothing is sent about the tasks. A failure is only logged, because the later
-    /// calls detect an unresponsive home.
+    /// handshake. Nothing is sent about the tasks. A failure is only logged. If a home does not
+    /// respond, the later calls to it will detect that.
     pub async fn preconnect(&self, tasks: &[TaskId]) {
         let homes = tasks
             .iter()
@@ -126,8 +127,8 @@ impl GossipTracker {
         self.metrics.isolations.get()
     }
 
-    /// Waits for an isolation to start and then to end. It ends when a member responds, or when
-    /// this node is due to try the members again.
+    /// Waits until this node is isolated, and then until it no longer is. An isolation ends when a
+    /// member responds, or when this node is due to try the members again.
     pub async fn wait_for_isolation_and_its_end(&self) {
         let mut reachability = self.reachability.clone();
         let is_isolated =
@@ -169,7 +170,8 @@ impl GossipTracker {
     }
 }
 
-/// Tells the node when a caller stops waiting for a reply.
+/// A caller's wait for a home's reply. If it is dropped before the reply has come, it tells the
+/// node's loop that the call is abandoned.
 struct PendingReply<'a> {
     reply: oneshot::Receiver<Reply>,
     events: &'a mpsc::Sender<TrackerEvent>,

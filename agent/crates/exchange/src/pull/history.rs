@@ -19,13 +19,13 @@ const BYTE_COUNTS_MAX: usize = 1024;
 const SUMMARIES_MAX: usize = 256;
 
 /// The number of finished pulls whose final *snapshot* is remembered. A snapshot shows the pieces
-/// of each member, and where each piece came from.
+/// that this node and each neighbour have, and where each piece came from.
 const SNAPSHOTS_MAX: usize = 4;
 
 /// The finished pulls, and the names under which they are shown.
 #[derive(Default)]
 pub(super) struct PullHistory {
-    /// The bytes that each task's last pull has received.
+    /// The number of bytes that each task's last pull has received.
     received: LruTable<TaskId, ReceivedBytes, BYTE_COUNTS_MAX>,
     /// The summaries, oldest first.
     summaries: Mutex<VecDeque<EndedPull>>,
@@ -71,8 +71,8 @@ impl PullHistory {
         self.names.image_of(&task.content()?)
     }
 
-    /// Returns the name in the latest summary of a task: a repository with any tag, or a file's
-    /// host and path.
+    /// Returns the name in the latest summary of a task. For an image's blob, that is the registry
+    /// and the repository, with the tag if it is known. For a file, it is the host and the path.
     pub(super) fn latest_name_of(&self, task: &TaskId) -> Option<String> {
         let task_text = task.to_string();
         let summaries = lock(&self.summaries);

@@ -71,20 +71,21 @@ pub struct Pulls {
     pub(crate) context: PullContext,
     /// The pulls in progress, and their background jobs.
     pub running: RunningPulls,
-    /// What clients have read recently, from which later reads are planned.
+    /// What clients have read recently. It is used to plan later reads.
     pub(super) reads: Reads,
     /// What this node knows of tasks whose bytes have turned out to be wrong.
     pub(super) integrity: Integrity,
     pub(super) prefetch: Prefetcher,
     /// The finished pulls.
     pub(super) history: PullHistory,
-    /// The way to this agent's successor, which supplies the rest of the running reads after a hot
-    /// restart.
+    /// Connects to this agent's successor. After a hot restart, the successor supplies the
+    /// remaining bytes of the responses that this agent is still streaming.
     pub successor: Successor,
     /// The number of bytes that each peer has sent to this node.
     pub peer_traffic: PeerTraffic,
-    // Uploads use `vouchers` and `notes` too. `read_or_write_note` explains notes.
+    /// The valid vouchers that this node has lately received or signed. Uploads use them too.
     pub(crate) vouchers: Arc<Vouchers>,
+    /// The notes whose home is this node (see [`Self::read_or_write_note`]).
     pub(crate) notes: Notes,
 }
 
@@ -159,7 +160,8 @@ impl Pulls {
         Ok(blob)
     }
 
-    /// Opens a blob for writing, and claims cache space for `wanted_bytes` more of it.
+    /// Opens a blob for writing, and claims cache space for `wanted_bytes`. That is the size of the
+    /// pieces that the caller is going to pass to `Blob::mark_wanted`.
     pub(super) async fn open_blob_and_claim_space(
         &self,
         task: TaskId,
@@ -173,7 +175,8 @@ impl Pulls {
         };
         let claimed = match claim().await {
             // A blob that a client has requested takes priority over prefetched blobs that no
-            // client has read. `release_unread` lets the store evict those.
+            // client has read. `release_unread` lets the store evict those, and returns whether
+            // there were any.
             Err(StoreError::Full { .. }) if self.prefetch.release_unread() => claim().await,
             claimed => claimed,
         };
@@ -191,8 +194,8 @@ impl Pulls {
         self.running.stopping().run_until_cancelled(copy_gone).await;
     }
 
-    /// Returns the peers that have announced a task in gossip, each with the number of quarters of
-    /// the task that it has.
+    /// Returns the peers that have announced a task in gossip, each with its progress in quarters
+    /// of the task: 0 if it has only started, and 4 if it has every piece.
     pub(super) fn announced_holders(&self, task: &TaskId) -> Vec<(NodeId, u8)> {
         match &self.context.gossip {
             Some(gossip) => gossip.announced_quarters_by_peer(task),
@@ -200,7 +203,7 @@ impl Pulls {
         }
     }
 
-    /// Asks all peers for their pieces of a task.
+    /// Asks all peers which pieces of a task they have.
     pub(super) fn find_holders(&self, task: TaskId) -> BoxStream<'static, SearchProgress> {
         let PullContext {
             tracker, node_key, ..
@@ -217,9 +220,10 @@ impl Pulls {
     }
 
     /// Chooses between two IDs of one file: `current`, which this release of darter gives it, and
-    /// `earlier`, which earlier releases give it. Returns `earlier` if a member is known to have
-    /// pieces under that ID, unless this node has all of `current`. The client must have a grant
-    /// for both.
+    /// `earlier`, which earlier releases give it. Returns `earlier` if a member is known to have or
+    /// pull the file under that ID, so that the file need not be downloaded again. Returns
+    /// `current` otherwise, and also if this node has the whole file under `current`. The client
+    /// must have a grant for both IDs.
     #[must_use]
     pub fn choose_task_id(&self, current: TaskId, earlier: TaskId) -> TaskId {
         let prefers_earlier =
@@ -227,10 +231,11 @@ impl Pulls {
         if prefers_earlier { earlier } else { current }
     }
 
-    /// Returns the note, a short text, that the home of `name` stores for the cluster. `name` is
-    /// only the note's key, and need not be the ID of any content. If there is a `text`, that text
-    /// replaces the note first. The returned text is empty if there is no note, or if the home does
-    /// not reply within `times::SILENCE`.
+    /// Returns the text and the age of the note `name`. A *note* is a short text that one member
+    /// stores for other members to read. `name` is only a key that selects the home which keeps the
+    /// note, and need not be the ID of any content. If `text` is given, it first replaces the
+    /// note's text. The returned text is empty if there is no note, or if the home does not reply
+    /// within `times::SILENCE`.
     pub async fn read_or_write_note(&self, name: TaskId, text: Option<Vec<u8>>) -> Note {
         let context = &self.context;
         let home_and_gossip = context.tracker.home(&name).zip(context.gossip.as_ref());

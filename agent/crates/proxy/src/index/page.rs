@@ -15,19 +15,20 @@ use crate::rewrite;
 /// A placeholder for the agent's host, for resolving a relative link as the client would.
 const PLACEHOLDER_AGENT_HOST: &str = "agent.invalid";
 
-/// The number of linked servers that are remembered. If a client asks for a package on an evicted
-/// one, the agent reads the linking page again.
+/// The number of linked servers that are remembered. If a client asks for a package on a server
+/// that has been forgotten, the agent reads the page that links to the package again.
 const LINKED_SERVERS_MAX: usize = 64;
 
 /// The suffixes of the packages that installers accept.
 const PACKAGE_SUFFIXES: [&str; 6] = [".whl", ".tar.gz", ".zip", ".tgz", ".tar.bz2", ".tar.xz"];
 
-/// The HTML elements that indicate a page with prose, which an uploader may have written. A list of
-/// files (PEP 503) needs neither element.
+/// The HTML elements that indicate a page with prose. Whoever has uploaded a package to the index
+/// may have written that prose. A plain list of files (PEP 503) needs neither element.
 const TEXT_ELEMENTS: [&str; 2] = ["p", "div"];
 
-/// The servers that the index's lists of files link to. A *remote* client, which is one that is not
-/// known to be on this machine, may download packages only from these servers.
+/// The servers that the index's lists of files link to, each as a host with an optional port. A
+/// *remote* client, which is one that is not known to be on this machine, may download packages
+/// only from these servers.
 #[derive(Default)]
 pub(crate) struct LinkedHosts {
     servers: LruTable<String, (), LINKED_SERVERS_MAX>,
@@ -55,7 +56,8 @@ pub(super) struct IndexPage {
     client_base: Option<Url>,
     /// The agent's scheme and host as the client sees them.
     agent_origin: String,
-    /// Whether an HTML comment is still open after the last tag, where a `<base>` has no effect.
+    /// Whether an HTML comment is still open after the last tag. A `<base>` inside a comment has no
+    /// effect.
     is_in_comment: bool,
     /// Whether the page may contain text that an uploader has written, such as a project's
     /// description. Links in such a page add no server to [`LinkedHosts`], apart from the index's
@@ -102,7 +104,9 @@ impl IndexPage {
             &url[Position::BeforeHost..Position::AfterPort]
         };
         let has_credentials = !url.username().is_empty() || url.password().is_some();
-        // An uploader's text must not open a new server to remote clients.
+        // An uploader's text must not add a server to `LinkedHosts`. With a link in a project's
+        // description, the uploader could otherwise let remote clients reach any server through the
+        // agent.
         let is_new_server_in_user_text =
             self.has_user_text && url.origin() != self.index_origin && !self.hosts.contains(server);
         // The agent's path has no scheme, so the link's scheme must be the one that the agent would
@@ -116,8 +120,8 @@ impl IndexPage {
             let is_relative = Url::parse(link).is_err();
             return is_relative.then(|| url.to_string());
         }
-        // Only a link to a package adds its server to `LinkedHosts`. Other links may lead to help
-        // pages, or be those of a sign-in page.
+        // Only a link to a package adds its server to `LinkedHosts`. Any other link may lead to a
+        // help page, or be part of a sign-in page.
         if digest.is_some()
             || PACKAGE_SUFFIXES
                 .iter()
@@ -126,8 +130,9 @@ impl IndexPage {
             self.hosts.servers.insert(server.to_owned(), ());
         }
         // `agent_path_prefix()` gives the start of the package's path on the agent. It encodes the
-        // digest, the server, and this page's path. The agent reads the page again if `LinkedHosts`
-        // no longer has the server.
+        // digest and the server, and also this page's path unless that follows from the package's
+        // file name. The agent can thus read the page again if `LinkedHosts` no longer has the
+        // server.
         let package = PackagePath {
             digest,
             page: self.path.clone(),
@@ -139,9 +144,10 @@ impl IndexPage {
         Some(format!("{origin}{}{rest}", package.agent_path_prefix()))
     }
 
-    /// Returns whether a client that resolves `link` against the agent's URL reaches `url`. A
-    /// relative link for which that is not so may lead to another endpoint of the agent, and thus
-    /// to another upstream. The client would send the index's credentials there too.
+    /// Returns whether `link`, if left as it is, leads the client to a path of the agent that
+    /// mirrors `url`, the link's real target. A relative link that fails this test, such as
+    /// `/hf/a`, may lead to another endpoint of the agent, and thus to another upstream. The client
+    /// would send the index's credentials there too.
     fn resolves_through_agent(&self, link: &str, url: &Url) -> bool {
         let Some(resolved) = self
             .client_base
@@ -163,7 +169,9 @@ impl IndexPage {
             && Some(path) == url.path().strip_prefix(self.index.base_path())
     }
 
-    /// Points the link of an HTML tag at the agent. Returns `None` if the tag stays as it is.
+    /// Points the link of an HTML tag at the agent. `tag` is the page's text from one `<` up to the
+    /// next, and the tags must be passed in the page's order. Returns `None` if the tag stays as it
+    /// is.
     pub(super) fn rewrite_html_tag(&mut self, tag: &[u8]) -> Option<Vec<u8>> {
         let tag = std::str::from_utf8(tag).ok()?;
         let is_comment = self.is_in_comment || tag.starts_with("<!--");
@@ -217,7 +225,7 @@ mod tests {
     use crate::endpoint::EndpointSettings;
 
     /// Returns the page of the project `a` at the index with this URL. `redirect` is the URL to
-    /// which the index has redirected the request, if any.
+    /// which the index has redirected the request, if any. The agent is at `http://h:1`.
     fn page_of(index: &str, redirect: Option<&str>) -> IndexPage {
         let url = format!("{index}/simple/a/");
         let settings = EndpointSettings {
@@ -237,7 +245,10 @@ mod tests {
 
     #[test]
     fn links_are_found_however_html_spells_them() {
-        let mut page = page_of("https://idx", None);
+        let redirect = None;
+        let mut page = page_of("https://idx", redirect);
+        // The rows are consecutive tags of one page, so a comment or a `<base>` affects later rows.
+        // `None` means that the tag stays as it is.
         for (tag, expected) in [
             ("<a href=/a-1.whl>", Some("<a href=AGENT/idx/a-1.whl>")),
             (
@@ -261,6 +272,7 @@ mod tests {
                 "<a t='a href=x' href='/a'>",
                 Some("<a t='a href=x' href='AGENT/idx/a'>"),
             ),
+            // The page is split at every `<`, also in `<a data-requires-python='<4, >=3' ...>`.
             ("<4, >=3' href='/a'>", Some("<4, >=3' href='AGENT/idx/a'>")),
             ("<!-- ", None),
             ("<a href='/a'>", Some("<a href='AGENT/idx/a'>")),
@@ -308,7 +320,8 @@ mod tests {
 
     #[test]
     fn package_links_point_at_the_agent() {
-        let mut page = page_of("https://index.example", None);
+        let redirect = None;
+        let mut page = page_of("https://index.example", redirect);
         for (original, rewritten) in [
             (
                 r#"<a href="https://f.example/p/a-1.whl#sha256=DIGEST" data-x="https://f.example/">a</a>"#,

@@ -73,8 +73,10 @@ pub(super) async fn stale_response<'a>(
 /// Returns whether the registry cannot serve the requested blob or manifest although its root
 /// (`/v2/`) responds, as when it has lost its storage.
 ///
-/// The client must not be able to cause that result. So the only credentials in this function's
-/// requests are a password that the registry has accepted, and a rate limiter's 503 does not count.
+/// A result of `true` lets `when_registry_down: allow` serve the client without a grant, so the
+/// client must not be able to provoke it. This function's requests therefore carry none of the
+/// client's credentials, except a password that the registry has accepted. And a 503 does not count
+/// as a failure here, because a rate limiter may send it.
 pub(super) async fn is_back_end_down(request: &RegistryRequest<'_>) -> bool {
     let services = request.services;
     // An attempt at the client's request must have ended in an error. Mere silence does not show
@@ -185,9 +187,10 @@ async fn note_if_blocked(request: &RegistryRequest<'_>) {
     }
 }
 
-/// Returns the fact about `subject` if the client may have that content. `digest` is that of the
-/// blob or manifest. For a list of referrers, it is that of the manifest to which they refer.
-/// `subject` is `None` for the blob of zero bytes, which every repository has.
+/// Returns the fact about `subject` if the client may have that content. `digest` names the blob or
+/// manifest. For a list of referrers, it names the manifest to which they refer. `subject` is
+/// `None` for the blob of zero bytes, which every repository has. The returned fact then has no
+/// value.
 async fn permitted_fact(
     request: &RegistryRequest<'_>,
     terms: StaleTerms,
@@ -196,7 +199,8 @@ async fn permitted_fact(
 ) -> Option<Fact> {
     let client_request = request.client_request;
     let Principal { identity, .. } = match request.path.resource {
-        // The query of a blob's URL may contain credentials.
+        // The query of a blob's URL may contain credentials, so it is part of the client's
+        // identity.
         Resource::Blob(_) => request.principal().with_query(client_request.url().query()),
         _ => request.principal(),
     };
@@ -254,7 +258,8 @@ async fn stale_blob<'a>(
                 .transpose();
         }
         match open::open(request.services, &content).await {
-            // No node has delivered the blob, so `open` has asked the upstream in vain.
+            // No node has delivered the blob, so `open` has asked the upstream, which has failed
+            // too. There is thus no stale response.
             Err(Failure::ErrorResponse { .. } | Failure::NoUsableResponse(_)) => None,
             outcome => Some(outcome),
         }
@@ -263,8 +268,8 @@ async fn stale_blob<'a>(
 
 /// Returns the tasks from which a blob of an untrusted registry may be read, if the blob's
 /// repository has proved that it has the bytes (see `darter_facts::possession`). A registry is
-/// *untrusted* if the operator has not listed it. Each of its repositories then has its own task
-/// for a blob.
+/// *untrusted* if the operator has not listed it. At such a registry, each repository has its own
+/// task for the same blob.
 ///
 /// Returns `None` for a trusted registry and without a proof. Also returns `None` if this node has
 /// every piece of the repository's own task, because no other task is needed then.
@@ -358,8 +363,9 @@ async fn stale_manifest<'a>(
                 };
             request.record_image_name(digest);
             request.record_repository_name();
-            // The tag may have moved, so for a while the agent refuses a client's DELETE of this
-            // digest. The client could otherwise delete another image than it means to.
+            // If the request names a tag, that tag may point to another manifest by now. So for a
+            // while the agent refuses a DELETE of this digest. A client that means to delete the
+            // tag's current image could otherwise delete an older one.
             request.record_served_stale(digest);
             Some(Ok(served.reply))
         },
@@ -370,20 +376,26 @@ async fn stale_manifest<'a>(
 async fn resolve_tag(request: &RegistryRequest<'_>) -> Option<(ResolvedTag, WallTime)> {
     let tag = request.tag()?;
     // `index_fact` is for clients that accept an image index, and `no_index_fact` for the others.
-    let ([index_fact, no_index_fact], behind_cache) =
-        tokio::join!(request.fetch_tag_facts(tag), tag_behind_cache(request, tag));
-    let index_fact = match behind_cache {
-        Some(behind_cache) if behind_cache.changed_at() > index_fact.changed_at() => behind_cache,
+    let ([index_fact, no_index_fact], fact_behind_cache) = tokio::join!(
+        request.fetch_tag_facts(tag),
+        tag_fact_behind_pull_through_cache(request, tag)
+    );
+    let index_fact = match fact_behind_cache {
+        Some(fact) if fact.changed_at() > index_fact.changed_at() => fact,
         _ => index_fact,
     };
     let client_headers = request.client_request.headers();
     acceptable_manifest(&index_fact, &no_index_fact, client_headers)
 }
 
-/// Returns the fact about the tag at the registry behind a pull-through cache. A probe records that
-/// fact while the pull-through cache fails. It may be newer than the fact about the tag at the
-/// pull-through cache.
-async fn tag_behind_cache(request: &RegistryRequest<'_>, tag: &str) -> Option<Fact> {
+/// For a request that goes to a pull-through cache, returns the fact about the tag at the registry
+/// behind that cache. While the pull-through cache fails, a probe asks that registry for the tag
+/// and records this fact. The fact may thus be newer than the pull-through cache's last response
+/// for the tag.
+async fn tag_fact_behind_pull_through_cache(
+    request: &RegistryRequest<'_>,
+    tag: &str,
+) -> Option<Fact> {
     let client_request = request.client_request;
     if !client_request.is_at_pull_through_cache() {
         return None;
@@ -398,8 +410,9 @@ async fn tag_behind_cache(request: &RegistryRequest<'_>, tag: &str) -> Option<Fa
     fact.value().is_some().then_some(fact)
 }
 
-/// Resolves a tag from its facts for clients that accept an image index and for those that do not,
-/// unless the client's `Accept` excludes the result.
+/// Resolves a tag for this client from the tag's two facts. `index_fact` is the registry's response
+/// to clients that accept an image index, and `no_index_fact` its response to the others. Returns
+/// `None` if the client's `Accept` excludes the media type of the resulting manifest.
 fn acceptable_manifest(
     index_fact: &Fact,
     no_index_fact: &Fact,
