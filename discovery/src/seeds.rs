@@ -27,13 +27,13 @@ const REFRESH_TIMEOUT: Duration = Duration::from_millis(1500);
 /// The results of the configured sources so far.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct SourceResults {
-    /// The addresses that the sources have returned. Those that the agent has saved before its last
-    /// restart do not count.
+    /// The addresses that the configured sources have returned. The agent also tries addresses that
+    /// it saved before its last restart, but those do not count here.
     pub(crate) found: BTreeSet<SocketAddr>,
     /// The sources that have returned no address, not even this node's.
     pub(crate) empty_sources: BTreeSet<SourceId>,
-    /// The addresses from the sources that belong to this host, if the agent listens on all of the
-    /// host's addresses. They point at this agent itself.
+    /// The addresses that the sources have returned and that lead to this agent itself. They are
+    /// collected only if the agent listens on an unspecified address, such as `0.0.0.0`.
     pub(crate) own_addresses: BTreeSet<SocketAddr>,
     /// The time of each source's last result.
     pub(crate) answered_at: BTreeMap<SourceId, Instant>,
@@ -69,9 +69,9 @@ impl Seeds {
         self.addresses.borrow().clone()
     }
 
-    /// Returns this agent's own addresses that a source has named, followed by [`Self::addresses`],
-    /// which leaves them out. Own addresses are listed only if the agent listens on all of the
-    /// host's addresses.
+    /// Returns [`Self::addresses`], preceded by those of this agent's own addresses that a source
+    /// has returned. The own addresses are included only if the agent listens on an unspecified
+    /// address, such as `0.0.0.0`.
     #[must_use]
     pub fn named(&self) -> Vec<SocketAddr> {
         let own_addresses = self
@@ -85,8 +85,9 @@ impl Seeds {
             .collect()
     }
 
-    /// The number of addresses from configured sources. Those that the agent has saved before its
-    /// last restart do not count.
+    /// The number of addresses that the configured sources have returned. Unlike
+    /// [`Self::addresses`], it leaves out those that the agent has only saved from before its last
+    /// restart.
     #[must_use]
     pub fn found(&self) -> usize {
         match &self.results {
@@ -136,7 +137,7 @@ impl Seeds {
         };
         let is_stale = !is_fresh(&results.borrow());
         // `send_if_modified` changes no value here. It only notifies the sources, and only if the
-        // agent has joined.
+        // agent has joined. Before that, they watch their objects, and so need no new list.
         if is_stale && self.joined.send_if_modified(|joined| *joined) {
             let _ = timeout(REFRESH_TIMEOUT, results.wait_for(is_fresh)).await;
         }

@@ -16,10 +16,10 @@ use crate::times;
 /// connections.
 pub const RUNS_MAX: usize = 64;
 
-/// After a rate limit, the number of runs stays reduced for a while, because trying more runs again
-/// may cost another pause. That time is the upstream's requested pause multiplied by this, within
-/// the bounds in `back_off`.
-const REDUCED_TIME_IN_PAUSES: u32 = 20;
+/// After an upstream has asked for a pause, it counts as rate-limiting for that pause multiplied by
+/// this, within the bounds in `back_off`. The number of runs does not grow meanwhile, because
+/// trying more runs may cost another pause.
+const LIMITED_TIME_FACTOR: u32 = 20;
 
 /// What one pull has measured of its upstream since the node last collected a sample.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -65,7 +65,8 @@ pub(crate) struct Concurrency {
     /// Until when the upstream counts as rate-limiting. The number of runs does not grow before
     /// then either.
     limited_until: Option<Instant>,
-    /// The value that `limited_until` had at the last call of [`Self::split_off_limited`].
+    /// The value that `limited_until` had at the last call of [`Self::split_off_limited`]. Until
+    /// that time, the credentials for which that call was made are still rate-limited.
     limited_until_at_last_split: Option<Instant>,
     last_sample_at: Instant,
 }
@@ -94,7 +95,9 @@ impl Concurrency {
         let growth_start = reduced_until.max(self.limited_until.unwrap_or(reduced_until));
         let doublings = now
             .checked_duration_since(growth_start)
-            .map_or(0, |since| 1 + since.div_duration_f64(times::TIMEOUT) as u32);
+            .map_or(0, |elapsed| {
+                1 + elapsed.div_duration_f64(times::TIMEOUT) as u32
+            });
         useful_runs.min(reduced_runs << doublings.min(RUNS_MAX.ilog2()))
     }
 
@@ -106,10 +109,13 @@ impl Concurrency {
         }
     }
 
-    /// Returns a separate controller for the credentials that have just been rate-limited. The new
-    /// controller takes over `limited_until`. `self`, which serves all other credentials, also
-    /// stays at the halved number of runs, but only for `times::STALE`. Returns `None` if other
-    /// credentials are limited already, since the limit then seems to apply to all.
+    /// Returns a separate controller for the credentials that have just been rate-limited. Call it
+    /// after `record` has halved the runs. Both controllers keep the halved number: the new one
+    /// until `limited_until`, and `self`, which serves all other credentials, only for
+    /// `times::STALE`.
+    ///
+    /// Returns `None` if other credentials are limited already, since the limit then seems to apply
+    /// to all credentials.
     pub(crate) fn split_off_limited(&mut self, now: Instant) -> Option<Self> {
         let earlier_limit_end =
             std::mem::replace(&mut self.limited_until_at_last_split, self.limited_until);
@@ -150,8 +156,8 @@ impl Concurrency {
             runs = runs.div_ceil(2);
         }
         self.reduced = Some((runs.min(open_runs.max(1)), now + times::STALE));
-        let reduced_time = pause.saturating_mul(REDUCED_TIME_IN_PAUSES);
-        let until = now + reduced_time.clamp(times::STALE, times::BACKOFF_MAX);
+        let limited_time = pause.saturating_mul(LIMITED_TIME_FACTOR);
+        let until = now + limited_time.clamp(times::STALE, times::BACKOFF_MAX);
         self.limited_until = self.limited_until.max(Some(until));
     }
 }
@@ -162,24 +168,24 @@ mod tests {
 
     use super::*;
 
-    const ONE_PIECE: UpstreamSample = UpstreamSample {
+    const ONE_PIECE_SAMPLE: UpstreamSample = UpstreamSample {
         bytes: 1 << 20,
         desired_run_bytes: None,
         pause: None,
     };
 
-    const RATE_LIMIT: UpstreamSample = UpstreamSample {
+    const RATE_LIMIT_SAMPLE: UpstreamSample = UpstreamSample {
         bytes: 0,
         desired_run_bytes: None,
         pause: Some(Duration::ZERO),
     };
 
-    /// Returns a controller that allows `RUNS_MAX` runs, because it has seen each further run add
-    /// to the total rate.
+    /// Returns a controller that allows `RUNS_MAX` runs, because it has seen that many runs each be
+    /// as fast as a single run.
     fn at_full_speed(now: Instant) -> Concurrency {
         let mut concurrency = Concurrency::new(now);
         for open_runs in [1, RUNS_MAX] {
-            concurrency.record(ONE_PIECE, &vec![1.0; open_runs], now);
+            concurrency.record(ONE_PIECE_SAMPLE, &vec![1.0; open_runs], now);
         }
         concurrency
     }
@@ -190,7 +196,7 @@ mod tests {
         let at = |millis| begin + Duration::from_millis(millis);
         let mut concurrency = at_full_speed(begin);
         for (millis, runs) in [(0, 32), (10, 32), (1000, 16), (2500, 8)] {
-            concurrency.record(RATE_LIMIT, &[1.0; RUNS_MAX], at(millis));
+            concurrency.record(RATE_LIMIT_SAMPLE, &[1.0; RUNS_MAX], at(millis));
             assert_eq!(concurrency.allowed_runs(at(millis)), runs, "{millis}");
         }
         let later =
@@ -203,11 +209,11 @@ mod tests {
         let now = Instant::now();
         let mut concurrency = at_full_speed(now);
         for open_runs in (4..RUNS_MAX).rev() {
-            concurrency.record(RATE_LIMIT, &vec![1.0; open_runs], now);
+            concurrency.record(RATE_LIMIT_SAMPLE, &vec![1.0; open_runs], now);
         }
         assert_eq!(concurrency.allowed_runs(now), 4);
         assert!(!concurrency.advice(now).is_limited_to_one_run);
-        concurrency.record(RATE_LIMIT, &[1.0], now);
+        concurrency.record(RATE_LIMIT_SAMPLE, &[1.0], now);
         assert!(concurrency.advice(now).is_limited_to_one_run);
     }
 }

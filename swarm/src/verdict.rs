@@ -2,9 +2,11 @@
 //! *stale response* is built from what the upstream has served earlier.
 //!
 //! A client can provoke failures, so its own [`Attempts`] show at most a *limit*: the upstream
-//! fails that client and serves others. A *probe* is the agent's own request, sent only to see
-//! whether the upstream responds. Only probes, in [`UpstreamHealth`], show that the upstream is
-//! down for everybody.
+//! fails that client and serves others. A limit may show as 429s, as other failures or as silence.
+//! [`ObservedRateLimit`] records all three kinds, but `is_rate_limited` always means a 429.
+//!
+//! A *probe* is the agent's own request, sent only to see whether the upstream responds. Only
+//! probes, in [`UpstreamHealth`], show that the upstream is down for everybody.
 //!
 //! The `timeout` in this module is how long an upstream may be silent before it counts as down. It
 //! is shorter than the client's own timeout.
@@ -20,7 +22,7 @@ use crate::retry::PAUSE_WAITED_MAX;
 /// between two probes while clients wait.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Failures are an outage once this many have followed each other, over at least [`FAILING_TIME_MIN`].
+/// This many consecutive failures are an outage, if they span at least [`FAILING_TIME_MIN`].
 const FAILURES_MIN: u32 = 3;
 
 /// A series of failures that has lasted less than this is not taken for an outage.
@@ -33,8 +35,9 @@ const SUSPECT_AFTER: Duration = Duration::from_secs(2);
 /// for an image's tag or a model's branch. The first attempt is not cancelled.
 const REPEAT_AFTER: Duration = Duration::from_secs(5);
 
-/// How long a request waits for an upstream that is known to hang. The wait is short, because a
-/// client that pulls an image may send dozens of requests in a row.
+/// How long a request waits for an upstream that is known to hang, before the verdict allows a
+/// stale response. The wait is short, because a client that pulls an image may send dozens of
+/// requests in a row.
 const HANG_WAIT: Duration = Duration::from_millis(25);
 
 /// After `Attempts::extend_wait_if_hanging`, a request waits for the timeout divided by this,
@@ -96,7 +99,7 @@ impl Streak {
         }
     }
 
-    /// Returns when the streak became an outage, or when it will if the silence lasts for
+    /// Returns when the streak became an outage, or when it will become one by having lasted for
     /// `timeout`.
     fn outage_at(&self, timeout: Duration) -> Instant {
         let by_silence = self.since + timeout;
@@ -137,9 +140,9 @@ impl UpstreamHealth {
         self.suspected_at
     }
 
-    /// Returns when the next probe is due. The interval is a tenth of the time for which no request
-    /// has found the upstream suspect, within bounds. `None` means that the upstream is not
-    /// suspect, and is not probed.
+    /// Returns when the next probe is due. Probes become rarer while no client needs the upstream:
+    /// the interval is a tenth of the time since a request last found the upstream suspect, within
+    /// bounds. `None` means that the upstream is not suspect, and is not probed.
     #[must_use]
     pub fn next_probe_at(&self) -> Option<Instant> {
         let suspected_at = self.suspected_at?;
@@ -221,8 +224,9 @@ impl UpstreamHealth {
         }
     }
 
-    /// Returns the time, which may lie in the future, from which the probes show an outage. The
-    /// first probe follows [`SUSPECT_AFTER`] of silence, which counts towards the timeout.
+    /// Returns the time, which may lie in the future, from which the probes show an outage. A
+    /// silent upstream is first probed after [`SUSPECT_AFTER`], so the probes need to hang only for
+    /// the rest of the `timeout`.
     fn down_at(&self, timeout: Duration) -> Option<Instant> {
         let streak = self.streak?;
         Some(streak.outage_at(timeout.saturating_sub(SUSPECT_AFTER)))
@@ -322,7 +326,8 @@ impl Attempts {
         }
     }
 
-    /// Ends the attempts, as if the upstream had failed for long enough.
+    /// Ends the attempts. The verdict then treats them as having failed for long enough to show a
+    /// limit.
     pub fn give_up(&mut self, now: Instant) {
         self.next_attempt_at = None;
         self.streak.confirmed_at.get_or_insert(now);
@@ -353,14 +358,14 @@ impl Attempts {
         // Failures are a limit only if the upstream is known to have worked for others since this
         // client began to fail, in this request or an earlier one.
         let failing_since = self.observed_rate_limit(now).since;
-        let is_up = self.is_rate_limited
+        let works_for_others = self.is_rate_limited
             || upstreams
                 .iter()
                 .all(|upstream| upstream.has_responded_since(failing_since));
         let is_down = |upstream| self.is_down(upstream, now);
         if !self.is_rate_limited && upstreams.iter().any(is_down) {
             Verdict::Down
-        } else if has_failed_long_enough && is_up {
+        } else if has_failed_long_enough && works_for_others {
             Verdict::Limiting
         } else if has_failed || now >= self.started_at() + SUSPECT_AFTER {
             Verdict::Suspect
@@ -394,15 +399,15 @@ impl Attempts {
             && has_lasted(upstream.ongoing_frequent_probes_since(now), RETRY_INTERVAL)
             && has_waited(self.hang_wait);
 
-        // If the outage was established during this request, and the request has failed only once,
-        // its retry comes before the verdict.
+        // If the probes have shown the outage only during this request, and the request has failed
+        // only once, the upstream does not count as down for it until it has been retried.
         let awaits_retry = self.streak.failures == 1 && now < self.streak.outage_at(self.timeout);
         (down_at <= started_at || !awaits_retry) && (still_fails || still_hangs)
     }
 
     /// Extends this request's wait for an upstream that is known to hang. It is for requests whose
-    /// stale response may be out of date. The upstream may have just recovered, and is then often
-    /// slow.
+    /// stale response may be out of date. The upstream may have just recovered, and such an
+    /// upstream is often too slow to respond within `HANG_WAIT`.
     pub fn extend_wait_if_hanging(&mut self) {
         self.hang_wait = self.timeout / EXTENDED_HANG_WAIT_DIVISOR;
     }

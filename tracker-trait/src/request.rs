@@ -25,8 +25,8 @@ pub enum Mark {
     /// On [`PullPieceRequest::lacking`]: the caller wants only these pieces, and a reader is
     /// waiting for them.
     Only,
-    /// On [`PullPieceRequest::lacking`]: the caller's next request to the registry may be the last
-    /// that the registry allows it. The lease should cover as much as one request can fetch.
+    /// On [`PullPieceRequest::lacking`]: the registry may refuse any request that the caller sends
+    /// after its next one. The lease should therefore cover as much as one request can fetch.
     Last,
     /// On [`RegisterRequest::runs`]: the registry serves the blob only whole, in a single response.
     Whole,
@@ -68,8 +68,8 @@ pub struct RegisterRequest {
     /// The pieces that the caller already holds, if any.
     pub have: Option<Bitmap>,
     /// Whether the caller has or had another home for this task. That home's leases may still be
-    /// active. A home that first learns of the task this way must not assume that the caller is its
-    /// only downloader.
+    /// active. A home that first learns of the task from a request with this flag must not assume
+    /// that the caller is its only downloader.
     pub moved: bool,
     /// The pieces that the caller is fetching from the registry and has not received yet, under
     /// another home's leases or without one. At most [`Self::RUNS_MAX`] runs. May carry a [`Mark`].
@@ -118,8 +118,11 @@ pub struct PullPieceRequest {
     pub have: Option<Bitmap>,
     /// Wanted pieces that none of the caller's neighbours offers, in at most [`Self::LACKING_MAX`]
     /// runs. The `urgent` piece is also listed if a single neighbour offers it but does not serve
-    /// it. May carry [`Mark`]s. It may also have other empty runs, which an implementation of
-    /// `Tracker` may ignore. The request of a scattered pull may have more runs than `LACKING_MAX`.
+    /// it.
+    ///
+    /// The list may carry [`Mark`]s. The crate `swarm` encodes further hints as empty runs, such as
+    /// the desired length of a lease, and an implementation of `Tracker` may ignore those. The
+    /// request of a scattered pull may have more runs than `LACKING_MAX`.
     pub lacking: Vec<PieceRange>,
     /// The piece that one of the caller's clients has been waiting for too long. The home leases it
     /// regardless of its limits on runs, unless a member can supply it.
@@ -128,7 +131,8 @@ pub struct PullPieceRequest {
     /// valid credentials.
     pub can_fetch: bool,
     /// The registry that the caller fetches from. Members may fetch one task from different
-    /// registries, and the pause of another registry does not make the caller wait.
+    /// registries. With this field, the home can make the caller wait only for a pause of the
+    /// caller's own registry.
     pub registry: Added<UpstreamKey>,
 }
 

@@ -119,8 +119,9 @@ impl AdminState {
     }
 
     /// Returns the bytes that this node has received from peers beyond what its own clients needed.
-    /// Without darter, no registry would have sent these bytes, so they do not count as traffic
-    /// that darter has saved. The result is 0 unless the node is a seed or has pinned blobs.
+    /// Without darter, no registry would have sent these bytes to this node, so they do not count
+    /// as traffic that darter has saved. Only a seed, or a node with pinned blobs, is taken to
+    /// download for other nodes. For any other node the result is 0.
     pub(super) fn bytes_for_other_nodes(&self) -> u64 {
         let role = self
             .gossip
@@ -210,9 +211,9 @@ impl AdminState {
         };
         // An agent that has just started does not know the members yet.
         self.readiness.wait().await;
-        // `self.images` reports down upstreams of every kind, not only registries. The last two
-        // calls refresh `member_names` and the bootstrap addresses, from which the nodes that send
-        // no report are listed below.
+        // Although `self.images` sends the query for down upstreams, the replies cover upstreams of
+        // every kind, not only registries. The last two calls refresh `member_names` and the
+        // bootstrap addresses. The code below needs both to list the nodes that send no report.
         let (replies, mut down_upstreams_by_member, cross_zone_bytes_by_member, ..) = tokio::join!(
             reports.collect(),
             self.images.ask_peers_for_down_upstreams(),
@@ -221,8 +222,8 @@ impl AdminState {
             self.refresh_bootstrap_addresses()
         );
         let roster = gossip.roster().borrow().clone();
-        let mut discovered = self.bootstrap_addresses();
-        discovered.retain(|address| {
+        let mut bootstrap_addresses = self.bootstrap_addresses();
+        bootstrap_addresses.retain(|address| {
             replies
                 .iter()
                 .all(|(member, _)| member.gossip_address != *address)
@@ -253,7 +254,9 @@ impl AdminState {
             let name = self.last_member_name_at(address).unwrap_or_default();
             NodeView::unreported(NodeCondition::Silent, address, name)
         };
-        nodes.extend(members::addresses_without_member(&roster, &discovered).map(silent_view));
+        nodes.extend(
+            members::addresses_without_member(&roster, &bootstrap_addresses).map(silent_view),
+        );
         nodes.sort_by_cached_key(|node| (node.state, node.report.name.clone(), node.gossip));
         nodes
     }

@@ -51,8 +51,8 @@ pub struct Neighbour {
     batch_size: u32,
     /// The end of the backoff, during which the peer is asked for nothing.
     backoff_until: Option<Instant>,
-    /// The times since the last delivery that the peer was unreachable or silent. Each doubles the
-    /// backoff.
+    /// How often the peer has been unreachable or silent since it last delivered a piece. Each such
+    /// failure doubles the backoff.
     failures: u32,
     /// The failures since the last delivery that were not the peer's fault, usually because it was
     /// busy.
@@ -114,9 +114,9 @@ impl Neighbour {
     pub(super) fn mark_session_closed(&mut self, now: Instant) {
         self.has_or_is_opening_session = false;
         self.has_session = false;
-        // The home goes on naming the peer, and a peer that will have nothing more to offer ends
-        // each session immediately. Without a delay, this node would reconnect in a loop. `GONE` is
-        // used only for its length.
+        // A peer that will have nothing more to offer ends each session immediately, but the home
+        // goes on naming it as a neighbour. Without a delay, this node would reconnect in a loop.
+        // `GONE` merely has a suitable duration, and does not mean that the peer is gone.
         self.reconnect_at = Some(now + times::GONE);
     }
 
@@ -256,8 +256,8 @@ impl Neighbour {
         self.requests.keys().copied()
     }
 
-    /// Records a sign of life. If a request is pending, returns the start of the silence that this
-    /// ends.
+    /// Records a sign of life. If a request is pending, returns since when the peer had been
+    /// silent.
     pub(super) fn mark_alive(&mut self, now: Instant) -> Option<Instant> {
         let silent_since = self.silent_since();
         self.last_seen = Some(now);
@@ -367,8 +367,8 @@ impl Neighbour {
     }
 
     /// Backs off after a failure of this `kind`, which is `None` if the peer is not at fault,
-    /// usually because it was only busy. The constants of `times` are used only for their lengths,
-    /// whatever their names suggest.
+    /// usually because it was only busy. `SIGN_OF_LIFE` and `FORGET_AFTER` merely have suitable
+    /// durations here, whatever their names suggest.
     fn back_off(&mut self, kind: Option<ErrorKind>, now: Instant, rng: &mut StdRng) {
         let delay = match kind {
             None => {

@@ -25,19 +25,21 @@ use crate::listener::Proxy;
 use crate::outcome::{Failure, Outcome};
 use crate::pipeline::Pipeline;
 
-/// A registry that takes longer counts as failed. containerd waits just as long.
+/// A request for which the registry takes longer counts as failed. containerd waits just as long.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 impl Registries for Proxy {
-    /// Any server can claim to have a digest, so the agent serves containerd's blobs only if a
-    /// trusted registry has confirmed them.
+    /// The image's registry must be trusted. An untrusted server could confirm any digest, and the
+    /// agent would then serve containerd's blobs in that server's name.
     fn may_serve_offline(&self, name: &ImageName) -> bool {
         let identifier = &self.pipeline.identifier;
         let identify = |request| {
             let body = None;
             identifier.identify(request, body, FileHints::default(), &confirmation_inbound())
         };
-        let Some(Ok((client_request, _via_request))) = manifest_request(name).map(identify) else {
+        let Some(Ok((client_request, _pull_through_request))) =
+            manifest_request(name).map(identify)
+        else {
             return false;
         };
         client_request.is_upstream_trusted
@@ -72,7 +74,7 @@ impl Registries for Proxy {
 /// one. After a Bearer challenge, repeats it with an anonymous token.
 async fn send(pipeline: &Pipeline, request: Parts) -> Outcome {
     let no_body = || None;
-    let (_, outcome) = pipeline
+    let (_client_request, outcome) = pipeline
         .produce_outcome(request.clone(), no_body(), &confirmation_inbound())
         .await?;
     if !outcome.as_ref().is_err_and(Failure::asks_for_token) {
@@ -82,16 +84,18 @@ async fn send(pipeline: &Pipeline, request: Parts) -> Outcome {
         agent_signs_in: true,
         ..confirmation_inbound()
     };
-    let (_, outcome) = pipeline
+    let (_client_request, outcome) = pipeline
         .produce_outcome(request, no_body(), &with_sign_in)
         .await?;
     outcome
 }
 
 /// Builds the HEAD that containerd would send to its mirror. `no-cache` keeps the agent from
-/// answering it from its own caches. If a pull-through cache fails, `NO_FALLBACK_DIRECTIVE` keeps
-/// the agent from probing the registry behind it, because the operator may have ruled out requests
-/// to that registry.
+/// answering it from its own caches.
+///
+/// If a pull-through cache fails, the agent normally probes the registry behind that cache, because
+/// containerd would turn to that registry next. `NO_FALLBACK_DIRECTIVE` prevents that probe,
+/// because the operator may have ruled out requests to the registry.
 fn manifest_request(name: &ImageName) -> Option<Parts> {
     let digest = name.digest().map(|digest| digest.to_string());
     let reference = name.tag().or(digest.as_deref())?;

@@ -85,8 +85,9 @@ impl HashedBytes {
     /// `start_states` are ignored: they do not prove that the peer is dishonest, because its disk
     /// may have damaged them.
     ///
-    /// `find_guarantor` looks up the member that has vouched for the proof. If it is given the
-    /// states before and after the piece, that member must have vouched for those states too.
+    /// `find_guarantor` looks up the member that has vouched for the proof. Its argument is `None`,
+    /// or the SHA-256 states before and after the piece. With the states, it finds only a member
+    /// that has vouched for those states too.
     #[must_use]
     pub fn hash_from_peer(
         task: &TaskId,
@@ -96,8 +97,9 @@ impl HashedBytes {
         find_guarantor: impl Fn(Option<[StateBytes; 2]>) -> Option<NodeId>,
     ) -> Self {
         let states = start_states.and_then(|states| Midstates::from_start_states(states, &bytes));
-        // `content` is the task's digest. A task without one has midstates only if it is a part of
-        // a file. They are then states of the whole file's SHA-256.
+        // `content()` is the expected digest of the task's bytes. A task without that digest has
+        // midstates only if it is a part of a file. They are then states of the whole file's
+        // SHA-256.
         let midstates = states.map(|states| match task.content() {
             Some(_) => PieceMidstates::for_blob(states),
             None => PieceMidstates::for_part(states, std::slice::from_ref(&bytes)),
@@ -227,8 +229,9 @@ pub(super) fn check_received(
 }
 
 /// Reads a whole piece, for a peer or for the digest of the blob. Skips verification if the piece
-/// was verified recently, because the peer, or the comparison of the blob's digest, checks it again
-/// anyway. [`read_range`] uses it too, for a piece that needs verifying.
+/// was verified recently, because the peer, or the comparison of the blob's digest, checks the
+/// bytes again anyway. [`read_range`] also calls this function, but only for a piece that needs
+/// verifying.
 pub(super) fn read_piece(
     files: &BlobFiles,
     piece: PieceIndex,
@@ -238,8 +241,8 @@ pub(super) fn read_piece(
     check_unless_recently_checked(files, piece, proof, bytes, read_began_at)
 }
 
-/// Reads a whole piece and always verifies it, for copying a runtime blob into the cache or for
-/// midstates that peers rely on.
+/// Reads a whole piece and always verifies it. This is for copying a runtime blob into the cache,
+/// and for computing midstates, on which peers rely.
 pub(super) fn read_and_verify_piece(
     files: &BlobFiles,
     piece: PieceIndex,
@@ -439,9 +442,10 @@ enum Algorithm {
 }
 
 impl BlobHasher {
-    /// Creates a hasher for a task. `task_id` is the result of `TaskId::digest`, which need not be
-    /// a digest of the content. It uses the algorithm of the task's expected digest, if there is
-    /// one.
+    /// Creates a hasher for a task, with the algorithm of the task's expected digest, if there is
+    /// one. `task_id` is the task's ID in the form that `TaskId::digest` returns. Despite its type,
+    /// it need not be a digest of the content. `TaskId::blob` converts it back, for any kind of
+    /// task.
     pub fn new(task_id: &Digest) -> Self {
         let algorithm = TaskId::blob(*task_id)
             .content()

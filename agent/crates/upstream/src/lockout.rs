@@ -23,8 +23,9 @@ const REPOSITORIES_MAX: NonZeroUsize = NonZeroUsize::new(256).unwrap();
 const ACCEPTANCE_TTL: Duration = Duration::from_secs(10);
 
 /// How long a request waits for another request's trial, if the registry has accepted the password
-/// before. It is long enough for a refusal, which registries delay by a second or two. It is no
-/// longer, because a repository that hangs must not hold up the other repositories.
+/// before. Registries delay a refusal by a second or two, so the wait must be at least this long.
+/// With a longer wait, a trial that hangs at one repository would hold up the requests for the
+/// other repositories.
 const ACCEPTED_PASSWORD_TRIAL_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How long a request waits for another request's trial, if the registry has never accepted the
@@ -63,8 +64,9 @@ impl Lockout {
 
     /// Waits for any trial of the password that is in progress. If the result is a guard, the
     /// caller's request is the next trial, and the others wait until the guard is dropped. `None`
-    /// means that the password has just been accepted, or that the wait has timed out. Whatever the
-    /// result, the caller must then check [`Self::applies_to`].
+    /// means that the password has just been accepted, or that the wait has timed out. The caller
+    /// then goes on without holding up other requests. Whatever the result, the password may have
+    /// been locked out, so the caller must check [`Self::applies_to`] before it sends the password.
     pub(crate) async fn wait_to_try_password(&self) -> Option<MutexGuard<'_, ()>> {
         if self.was_just_accepted() {
             return None;

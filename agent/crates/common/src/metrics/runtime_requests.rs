@@ -42,10 +42,10 @@ impl RuntimeRequest {
 pub struct RuntimeRequests {
     /// The time of each runtime's latest request for each registry.
     latest_unix_ms: Mutex<LruCache<(Runtime, String), u64>>,
-    /// The agent's mirror addresses to which CRI-O has sent credentials at its latest sign-in, by
-    /// port. CRI-O does not send a pod's pull secret to a mirror, so these credentials are the
-    /// node's. `darter status` warns of them, because every pod on the node can then pull private
-    /// images.
+    /// The agent's mirror addresses, by port, at which CRI-O's latest sign-in had credentials.
+    /// CRI-O does not send a pod's pull secret to a mirror, so these credentials are configured for
+    /// the whole node. `darter status` warns of them, because they let every pod on the node pull
+    /// private images without a pull secret.
     mirrors_with_credentials: Mutex<BTreeMap<u16, SocketAddr>>,
 }
 

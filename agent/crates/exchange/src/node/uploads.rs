@@ -22,7 +22,8 @@ use crate::upload::requests::{PeerRequest, QueuedTurn, UploadPermit};
 /// The streams that wait for a decision of the node. Dropping a sender cancels its turn.
 #[derive(Default)]
 pub(super) struct UploadSignals {
-    /// Tells a queued stream to give its peer the turn, and which piece to suggest, if any.
+    /// Tells a queued stream to give its peer the turn. The value is a piece that this node
+    /// suggests to the peer, because other members probably lack it.
     pub(super) queued_turns: BTreeMap<TurnTicket, oneshot::Sender<Option<PieceIndex>>>,
     /// Tells a stream that an upload slot is free, and which pieces to send.
     pub(super) turns_awaiting_slot: BTreeMap<TurnTicket, oneshot::Sender<PieceRange>>,
@@ -51,10 +52,10 @@ impl UploadSignals {
 
     /// Registers a stream whose peer has used its turn, and which waits for an upload slot.
     fn register_used_turn(&mut self, ticket: TurnTicket) -> UploadPermit {
-        let (start, may_start) = oneshot::channel();
-        let (stop, must_stop) = oneshot::channel();
-        self.turns_awaiting_slot.insert(ticket, start);
-        self.stop_on_drop.insert(ticket, stop);
+        let (start_sender, may_start) = oneshot::channel();
+        let (stop_sender, must_stop) = oneshot::channel();
+        self.turns_awaiting_slot.insert(ticket, start_sender);
+        self.stop_on_drop.insert(ticket, stop_sender);
         UploadPermit {
             may_start,
             must_stop,
@@ -70,14 +71,15 @@ impl<T: Tracker + 'static> NodeLoop<'_, T> {
         match request {
             PeerRequest::Call(peer, call, reply) => self.dispatch_call(peer, *call, reply),
             PeerRequest::Session(peer, session, reply) => {
-                let (offer, stream) = *session;
-                drop(reply.send(self.answer_session_offer(peer, offer, stream)));
+                let (peer_offer, stream) = *session;
+                drop(reply.send(self.answer_session_offer(peer, peer_offer, stream)));
             }
             PeerRequest::RequestTurn(peer, task, peer_piece_count, reply) => {
                 let ticket = node.handle_turn_request(peer, task, peer_piece_count, view, now);
                 drop(reply.send(ticket.map(|ticket| self.uploads.register_queued_turn(ticket))));
             }
-            // The upload rate limit is delaying the message that gives the peer this turn.
+            // This node's limit on upload bandwidth is delaying the message that gives the peer
+            // this turn.
             PeerRequest::TurnDelayed(ticket) => node.handle_turn_delayed(ticket, now),
             PeerRequest::DeclineTurn(ticket) => node.handle_turn_passed_up(ticket, view, now),
             PeerRequest::UseTurn(peer, task, ticket, pieces, reply) => {

@@ -22,8 +22,8 @@ use super::task::PullEvent;
 use crate::peer::{self, BatchRequest, PeerError};
 use crate::traces::FinishedSpan;
 
-/// How long the job waits for a peer to answer the request for a session. The node gives up on that
-/// request earlier, so this timeout only closes the stream.
+/// How long the job waits for a peer to answer the request for a session. The node's loop stops
+/// waiting for that answer earlier, so this timeout only ends the job and closes its stream.
 const SESSION_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Fetches a batch from a peer on the turn `ticket` and stores it.
@@ -37,11 +37,12 @@ pub(super) async fn fetch_pieces(
 ) -> PullEvent {
     let context = &pulls.context;
     let blob = &handle.blob;
-    let rate_limit = &handle.download.bandwidth_limit;
+    let bandwidth_limit = &handle.download.bandwidth_limit;
     let task = *blob.task();
     let first_piece @ PieceIndex(first_index) = pieces.first;
-    if rate_limit.is_set() {
-        // The rate limit works by delaying the next request, so a batch would exceed it in a burst.
+    if bandwidth_limit.is_set() {
+        // The bandwidth limit only delays the next request, and does not slow a transfer. A batch
+        // of several pieces would exceed the limit in a burst.
         pieces.count = 1;
     }
     let started_at = clock::now();
@@ -49,7 +50,7 @@ pub(super) async fn fetch_pieces(
     let batch_bytes = batch::length_in_bytes(blob.geometry(), pieces);
     let buffer = context.store.buffers().take(batch_bytes as usize);
     // `content()` is the digest of the task's bytes, if the task has one. A part has none, but its
-    // reader may need the hashes of its pieces for the digest of the whole file.
+    // pieces may still have to pass through SHA-256, to check the digest of the whole file.
     let needs_sha256 = task.content().is_some()
         || handle
             .download
@@ -106,7 +107,7 @@ pub(super) async fn fetch_pieces(
         pulls.peer_traffic.record_bytes_from(peer.addr, length);
         handle.download.account.add_bytes_from_peer(peer.id, length);
         handle.piece_log.record_arrival(*piece, proof.signer.node());
-        rate_limit.record_bytes(length);
+        bandwidth_limit.record_bytes(length);
     }
     let write = blob.write_pieces(received, PieceOrigin::Peer);
     // While the write waits for this node's disk, these events keep the node from blaming the peer
@@ -118,16 +119,16 @@ pub(super) async fn fetch_pieces(
     if let Err(error) = written.await {
         return PullEvent::StoreFailed(Box::new(error));
     }
-    if !rate_limit.is_set() {
+    if !bandwidth_limit.is_set() {
         return PullEvent::PeerBatchStored(peer.id, pieces);
     }
-    // The node hears of the pieces at once, but the next request waits until the rate limit allows
-    // it.
+    // The node's loop learns of the stored pieces at once, but the next request waits until the
+    // bandwidth limit allows it.
     let _ = handle
         .events
         .send(PullEvent::ThrottledPeerBatchStored(peer.id, pieces))
         .await;
-    rate_limit.wait_for_capacity().await;
+    bandwidth_limit.wait_for_capacity().await;
     PullEvent::ThrottleOver(peer.id, first_piece)
 }
 
@@ -178,8 +179,8 @@ pub(super) async fn receive_frames(
                     return false;
                 }
             }
-            // Some agents send the member that they take for the task's home. This node has no use
-            // for that.
+            // Agents of earlier releases send this frame to name the task's home. This release has
+            // no use for it.
             Ok(Some(SessionFrame::Home(_))) => {}
             Ok(Some(SessionFrame::Finished)) => return true,
             // An `Offer` is valid only as the first frame, which has been read already.

@@ -69,8 +69,9 @@ impl Repository {
     }
 
     /// Returns this repository once for each scheme and host under which its registry is known.
-    /// Docker Hub has several hosts. Clients that use the agent as a mirror name a registry with
-    /// `https`, even if the setting `insecure_http` makes the agent reach it without TLS.
+    /// Docker Hub has several hosts. A registry has both schemes if the setting `insecure_http`
+    /// makes the agent reach it without TLS, because the requests of mirror clients still name it
+    /// with `https`.
     pub(crate) fn aliases(&self, upstream: &Upstream) -> Vec<Self> {
         let actual_server = |server: &Server| upstream.server_of(&server.url("/")?).ok();
         let parse_server = |scheme: &str, host: &str| format!("{scheme}://{host}").parse().ok();
@@ -147,8 +148,8 @@ impl RepositoryItem {
 pub(crate) enum AccessResult {
     /// The client may read the blob, manifest or file.
     Granted {
-        /// The length in bytes, never zero. It is unverified until the registry first responds to a
-        /// range request.
+        /// The length in bytes, never zero. It may come from a manifest, and is unverified until
+        /// the registry first responds to a range request.
         length: u64,
         /// The response headers that the registry would send, without `Content-Length`.
         headers: HeaderMap,
@@ -188,11 +189,13 @@ impl AccessResult {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct AccessQuery {
     pub(super) repository: Repository,
+    /// The hash of the request's credentials, which may be a short-lived token.
     pub(super) credential: CredentialHash,
     /// The identity under which the client's grants are recorded for outages. Unlike a token, it
     /// usually stays the same from one pull to the next.
     pub(super) identity: OutageIdentity,
-    /// The item includes its kind, because a registry need not serve its manifests as blobs.
+    /// A manifest and a blob with the same digest are different items, because a registry need not
+    /// serve its manifests as blobs.
     pub(super) item: RepositoryItem,
     /// Whether the query needs the registry's response to a GET of the manifest. A registry whose
     /// vulnerability scanner blocks an image may refuse that GET, and still answer a HEAD.

@@ -3,8 +3,9 @@
 //!
 //! Without the agent, a client such as huggingface_hub or wget follows the hub's redirect, and
 //! resumes at the redirect's target, a URL on the hub's storage server that names one version. The
-//! client sends no validator, such as `If-Range`. The agent hides that redirect, so it must
-//! redirect to another URL whose content cannot change.
+//! client sends no validator, such as `If-Range`. The agent does not pass that redirect on, so it
+//! must itself redirect the client to a URL whose content cannot change: the file's URL at the
+//! commit.
 
 use darter_common::quirks::{Quirk, Quirks};
 use http::header::{ACCEPT_ENCODING, AUTHORIZATION, HeaderMap, HeaderName, RANGE};
@@ -29,8 +30,9 @@ pub(super) fn split_repository(path: &str) -> Option<(&str, &str)> {
         ))
     };
     let mut splits = path.match_indices('/').filter_map(split_at_resolve);
-    // A `/resolve/` belongs to the repository's name if another follows at once, or if what
-    // precedes it is no name: an empty path, or a kind of repository such as `datasets`.
+    // A `/resolve/` belongs to the repository's name if another follows at once, as in
+    // `/org/resolve/resolve/main/f`. It also does if no name precedes it, as in
+    // `/resolve/model/resolve/main/f` or `/datasets/resolve/data/resolve/main/f`.
     let is_part_of_name = |(repository, rest): &(&str, &str)| {
         let last_segment = repository.rsplit('/').next().unwrap_or_default();
         rest.starts_with("resolve/")
@@ -136,7 +138,8 @@ fn resumes_at_redirect_target(
     // from the URL that the HEAD has led to.
     if quirks.has(Quirk::HuggingFaceHub) {
         // huggingface_hub 0.20.3 follows a relative redirect, but then downloads the file without
-        // its token. The quirk covers all versions before 0.21.
+        // its token, so it is not redirected if it has a token. The quirk covers all versions
+        // before 0.21.
         // <https://github.com/huggingface/huggingface_hub/blob/v0.20.3/src/huggingface_hub/file_download.py>
         return !(quirks.has(Quirk::DropsTokenOnRedirect)
             && request_headers.contains_key(AUTHORIZATION));
@@ -185,7 +188,7 @@ mod tests {
         let commit = "c".repeat(40);
         let response_headers = HeaderMap::from_iter([(COMMIT_HEADER, commit.parse().unwrap())]);
         let url = |revision: &str| format!("https://hub.example/o/m/resolve/{revision}/d/w?a=1");
-        for (method, program, revision, is_redirected) in [
+        for (method, user_agent, revision, is_redirected) in [
             ("HEAD", "unknown/None; hf_hub/1.9.2", "main", true),
             ("HEAD", "unknown/None; hf_hub/0.21.4", "refs%2Fpr%2F1", true),
             ("HEAD", "hf_hub/2.8.0", "refs/pr/1", true),
@@ -196,7 +199,7 @@ mod tests {
             ("GET", "curl/8", "main", false),
         ] {
             let request = Request::builder().method(method).uri(url(revision));
-            let request = request.header("user-agent", program);
+            let request = request.header("user-agent", user_agent);
             let request = request.header(AUTHORIZATION, "Bearer t").body(()).unwrap();
             let (request, ()) = request.into_parts();
             assert_eq!(
@@ -209,7 +212,7 @@ mod tests {
                         )
                 ),
                 is_redirected.then(|| url(&commit).parse().unwrap()),
-                "{method} {program} {revision}"
+                "{method} {user_agent} {revision}"
             );
         }
     }

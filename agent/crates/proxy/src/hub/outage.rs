@@ -1,9 +1,11 @@
 //! Records a model hub's responses as facts, from which stale responses are built in an outage.
 //!
 //! A branch is recorded with its newest known commit, and responses are stored by commit, so that a
-//! client gets no mix of versions. The exceptions are the list of branches and tags, and the
-//! responses that name no commit, such as a listing of files. Responses without a commit are stored
-//! under the requested *revision*, which is a branch, a tag or a commit.
+//! client gets no mix of versions. There are two exceptions. The list of branches and tags is
+//! stored independently of any commit. A response that names no commit, such as a listing of files,
+//! is stored under the requested *revision*, which is a branch, a tag or a commit.
+//!
+//! A file's *description* is the hub's response to a HEAD for the file, parsed as a `HubFile`.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -37,8 +39,9 @@ pub(super) struct HubFacts {
     pub(super) repository: Repository,
     pub(super) identity: OutageIdentity,
     pub(super) resource: HubResource,
-    /// When the request arrived. Facts get this time, so that the refusal of a later request counts
-    /// as newer, even if it arrives before the response to this one.
+    /// When the request arrived. Facts get this time, and not the time of the response. If the hub
+    /// refuses a later request before it has responded to this request, the refusal then still
+    /// counts as the newer fact.
     pub(super) requested_at: WallTime,
 }
 
@@ -107,8 +110,8 @@ impl HubFacts {
     }
 
     /// Updates the facts from the status and headers of a response, and returns whether the hub has
-    /// refused the client. `was_served` finds out whether the hub has served the same thing to the
-    /// client before.
+    /// refused the client access to the repository. `was_served` finds out whether the hub has
+    /// served the requested item to the client before.
     pub(super) async fn learn_whether_refused(
         &self,
         status: StatusCode,
@@ -123,8 +126,8 @@ impl HubFacts {
         let is_refused = match (status.as_u16(), error_code) {
             (401 | 451, _) | (403, Some(_)) | (404, Some("RepoNotFound")) => true,
             // A third-party copy of the hub may not implement the list of branches and tags, so an
-            // error for that list is no refusal unless the list has been saved before. The list's
-            // subject ignores the revision, hence the empty string.
+            // error for that list is no refusal unless the list has been saved before. The subject
+            // of the list's fact is the same for every revision, so an empty revision is passed.
             _ if self.resource.item == HubItem::Refs
                 && self.local_fact(&self.item_subject_at("")).value().is_none() =>
             {
@@ -135,6 +138,8 @@ impl HubFacts {
                 grants.withdraw(&self.repository, self.revision_subject());
                 false
             }
+            // The requested file or directory does not exist. This 404 is saved like any other
+            // response, so that it can be repeated in an outage.
             (404, Some(ENTRY_NOT_FOUND_CODE)) => {
                 let length = 0;
                 let digest = None;
@@ -145,9 +150,10 @@ impl HubFacts {
                 false
             }
             // A hub without `X-Error-Code` sends the same 404 for a hidden repository as for a
-            // missing file or branch. The 404 counts as a refusal only for something that the hub
-            // has served to the client before. A 404 that names a commit is no refusal, because it
-            // shows that the client may see the repository.
+            // missing file or branch. So a 404 without that header, like any 410, counts as a
+            // refusal only for an item that the hub has served to the client before. A 404 that
+            // names a commit is no refusal, because it shows that the client may see the
+            // repository.
             (404, None) | (410, _) if commit.is_none() || status == StatusCode::GONE => {
                 let was_served = was_served.await;
                 if was_served && !file_url::is_commit(&self.resource.revision) {
@@ -163,8 +169,9 @@ impl HubFacts {
         is_refused
     }
 
-    /// Records a file that the hub has described to the client. The description proves access to
-    /// the file only if it redirects to the server that stores the file's bytes.
+    /// Records a file that the hub has described to the client. A hub may describe a file to a
+    /// client that it would not let download the file. So the client gets a grant for the file only
+    /// if the description redirects to the server that stores the file's bytes.
     pub(super) fn record_file(&self, file: &HubFile) {
         // A gateway may respond with its sign-in page, of any content type. Only a hub names a
         // commit, so a response without one is not recorded.
@@ -198,10 +205,11 @@ impl HubFacts {
         let repository = self.repository.clone();
         let file = file.clone();
         documents::save_while_streaming(services, &repository, response, move |saved| {
-            if let Some((mut saved, _)) =
+            if let Some((mut saved, _body)) =
                 saved.ok().filter(|(saved, _)| saved.length == file.length)
             {
-                // A stale response takes its headers from the file's description.
+                // These headers are not needed, because a stale response takes its headers from the
+                // file's description.
                 saved.headers.clear();
                 self.record_response(self.body_subject(&file), saved);
                 self.record_read_grant(&file);
@@ -312,12 +320,12 @@ impl HubFacts {
     fn record_grant(&self, grant_class: Option<String>) {
         if self.may_save() {
             let grants = &self.authorizer.outage_grants;
-            let image = None;
+            let image_digest = None;
             grants.record_grant(
                 &self.repository,
                 self.identity,
                 grant_class,
-                image,
+                image_digest,
                 self.requested_at,
             );
         }
@@ -373,8 +381,8 @@ impl HubFacts {
         self.resource.item.subject(query, revision)
     }
 
-    /// Returns the subject of a file's bytes. It has the ETag and no commit, so all commits with
-    /// the same file share it.
+    /// Returns the subject of the fact about a file's bytes. That subject has the ETag and no
+    /// commit, so all commits with the same file share it.
     pub(super) fn body_subject(&self, file: &HubFile) -> Subject {
         let etag = file.headers.get(ETAG).and_then(|etag| etag.to_str().ok());
         let path = match &self.resource.item {

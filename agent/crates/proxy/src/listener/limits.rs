@@ -5,9 +5,9 @@ use std::time::Duration;
 use crate::clients::activity::Activity;
 use crate::clients::slots::ConnectionLimits;
 
-/// Maximum number of connections, including tunnels. The same number separately limits the
-/// concurrent HTTP/2 requests of all connections together. It bounds the memory that clients can
-/// make the agent use. Further clients wait and see a slow response.
+/// Maximum number of connections, including tunnels. A second limit of the same size applies to the
+/// concurrent HTTP/2 requests of all connections together. The two limits bound the memory that
+/// clients can make the agent use. Further clients wait and see a slow response.
 pub(super) const CONNECTIONS_MAX: usize = 1024;
 
 /// The proxy's connection limits. Each connection that is being served occupies a *slot*. A runtime
@@ -16,7 +16,8 @@ pub(super) const CONNECTIONS_MAX: usize = 1024;
 /// no other client needs the slot.
 pub(crate) const CONNECTION_LIMITS: ConnectionLimits = ConnectionLimits {
     slots: CONNECTIONS_MAX,
-    // Many machines may share one address, so one address may use most of the slots.
+    // Many machines may share one IP address, as behind NAT, so one address may use most of the
+    // slots.
     slots_per_address: CONNECTIONS_MAX / 4 * 3,
     idle_since: Activity::stalled_since,
     evictable_after: Duration::from_secs(90),

@@ -13,9 +13,10 @@ use super::withdraw::with_only_credentials;
 use crate::authorize::RepositoryItem;
 
 /// Starts a background check of the client's access to one blob of the repository, unless the
-/// client's grant for `manifest` already covers the manifest's blobs. A registry may serve
-/// manifests to credentials that may push but may not read blobs. So until the check succeeds, the
-/// grant for a manifest covers no blob.
+/// client's grant for `manifest` already covers the manifest's blobs. A password that may only push
+/// can read the manifests of some registries, but not their blobs. So for a client with a password,
+/// the grant for a manifest covers no blob until the registry has let that client read one blob
+/// (see `authorize::blob_grants`).
 pub(super) fn check_blob_access(request: &RegistryRequest<'_>, manifest: ResolvedTag) {
     let authorizer = request.services.authorizer.clone();
     let repository = request.repository.clone();
@@ -58,9 +59,9 @@ pub(super) async fn check_platform_access(request: &RegistryRequest<'_>, index: 
     let client_request = request.client_request;
     let repository = &request.repository;
     let authorizer = &request.services.authorizer;
-    // `needs_revalidation` leaves out the agent's own requests about images that containerd already
-    // has, which send `no-cache`. Their sender (see `crate::confirm`) checks the manifest of each
-    // platform itself, at a limited rate.
+    // The condition on `needs_revalidation` excludes the requests of `crate::confirm`, which have
+    // `no-cache`. With those, the agent confirms images that containerd already has, and it then
+    // asks for each platform's manifest anyway, at a limited rate.
     let should_check = index.media_type.is_index()
         && client_request.method == Method::HEAD
         && !client_request.needs_revalidation()
