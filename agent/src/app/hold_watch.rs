@@ -2,8 +2,9 @@
 //! images and models that nodes must always have.
 //!
 //! A new list is applied only while the rest of the file is unchanged. Any other change makes
-//! Kubernetes replace the pod, and the new list may depend on that change. For example, the token
-//! of a listed model may be meant for a new hub.
+//! Kubernetes replace the pod, and the new list may depend on that change. For example, the same
+//! change may name another model hub, and list a model with a token for that hub. This agent would
+//! send the token to the old hub.
 
 use std::path::{Path, PathBuf};
 
@@ -19,8 +20,9 @@ pub(super) struct HoldWatch {
     /// The file as it was when the agent started, or `None` if it could not be read or parsed.
     at_start: Option<FileWithoutHold>,
     /// The checksum of the environment variables and the extra files that the Helm chart has given
-    /// this pod. The chart writes such a checksum into the configuration file too. A file with
-    /// another checksum is meant for another pod.
+    /// this pod. A change of those also replaces the pod, but does not show in the sections of the
+    /// configuration file. So the chart writes the checksum into that file too. A file with another
+    /// checksum is meant for another pod.
     pod_checksum: Option<String>,
     /// The text that `load_if_changed` has last loaded or rejected.
     handled_text: Option<String>,
@@ -124,6 +126,8 @@ impl FileWithoutHold {
 mod tests {
     use super::*;
 
+    /// Returns the watch of a pod with the checksum `1`, whose agent has started with the file
+    /// `original`.
     fn watch(original: &str) -> HoldWatch {
         HoldWatch {
             file: PathBuf::new(),

@@ -1,8 +1,9 @@
 //! `darter why`: explains the recent pulls of an image, file or model on all nodes.
 //!
 //! The agent collects the nodes' records of their pulls and failed requests (`admin::why`).
-//! `rollout` finds the latest group of pulls that belong together. `answer` writes the first lines,
-//! which are about that group, and `details` writes the rest.
+//! `rollout` finds the latest group of pulls that follow each other without a long gap. `answer`
+//! writes the first lines of the output, which sum up what has happened, and `details` writes the
+//! rest.
 
 mod answer;
 mod details;
@@ -73,9 +74,9 @@ async fn fetch_view(
     what: &str,
     query: &WhyQuery<'_>,
 ) -> anyhow::Result<WhyView> {
-    let what: String = form_urlencoded::byte_serialize(what.as_bytes()).collect();
+    let encoded_what: String = form_urlencoded::byte_serialize(what.as_bytes()).collect();
     if let Some(view) = agent
-        .get_if_supported(&format!("/api/v1/why?what={what}"))
+        .get_if_supported(&format!("/api/v1/why?what={encoded_what}"))
         .await?
     {
         return parse(&view);

@@ -23,7 +23,7 @@ pub(crate) enum FetchError {
         status: StatusCode,
         /// The start of the upstream's error text. It is unrelated to the excerpt of a blob.
         excerpt: String,
-        /// The time until the upstream's rate limit ends, if it has reported one.
+        /// The time until the upstream's rate limit ends, if the response says so.
         reset: Option<Duration>,
     },
     /// The response ended early.
@@ -55,7 +55,8 @@ pub(crate) enum FetchError {
     /// The cache cannot store a small file or a listing.
     #[error(transparent)]
     Cache(#[from] PullError),
-    /// Other nodes are to be preheated, but the content has no task that they could fetch.
+    /// Other nodes are to be preheated, but the content was not downloaded as a task, so they
+    /// cannot pull it from this node.
     #[error(
         "{path} is too short for the swarm, or its source reports no length or does not allow \
          sharing: only this node fetched it"
@@ -68,7 +69,8 @@ pub(crate) enum FetchError {
     /// `cached` are left.
     #[error("only {} of {} stay in the cache: raise cache.max_size, or free disk space", ByteSize(*cached), ByteSize(*all))]
     Evicted { cached: u64, all: u64 },
-    /// The content has `bytes`, which is more than `room`, the bytes of the cache that it may use.
+    /// The content does not fit into the cache. `bytes` is its size, and `room` is the number of
+    /// bytes that it may take there.
     #[error("it has {}, and the cache can keep {} of it: raise cache.max_size, or free disk space", ByteSize(*bytes), ByteSize(*room))]
     TooLargeForCache { bytes: u64, room: u64 },
     /// The content is cached here, but not on all target nodes.

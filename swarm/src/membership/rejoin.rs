@@ -1,9 +1,10 @@
-//! Chooses and schedules a new epoch after gossip has declared this member dead, or has named
-//! another identity at its address.
+//! Chooses and schedules a new epoch after gossip has declared this member dead, or has reported
+//! another identity at this member's address. An *identity* is what gossip knows a member by, and
+//! includes its address, id and epoch.
 //!
 //! A death is final in SWIM, the gossip protocol, so a member that was wrongly declared dead must
-//! return under a new identity. It keeps its id and raises its *epoch*, the number that orders the
-//! identities at one address.
+//! return under a new identity. It keeps its id and raises its epoch. Of two identities at one
+//! address, the one with the higher epoch wins.
 //!
 //! The *step* is the amount by which one change raises the epoch. A *streak* is a series of changes
 //! without a long gap between them.
@@ -19,8 +20,8 @@ const CHANGE_INTERVAL_MIN: Duration = Duration::from_secs(1);
 const DOUBLING_THRESHOLD: u32 = 3;
 /// A streak ends after this long without a change.
 const STREAK_TIMEOUT: Duration = Duration::from_secs(60);
-/// The step is at most 2 to this power, which is about 50 days, since an agent's epoch counts
-/// milliseconds.
+/// The step is at most 2 to this power. An agent takes its first epoch from the clock, in
+/// milliseconds, so the largest step makes up for a clock that was set back by about 50 days.
 const STEP_EXPONENT_MAX: u32 = 32;
 
 /// The pending epoch change and the recent ones.
@@ -96,7 +97,8 @@ mod tests {
         let started_at = now;
         let mut rejoin = Rejoin::default();
         let mut epoch = 1_000_000;
-        while epoch < 1_000_000 + 3600 {
+        let epoch_known_to_peer = epoch + 3600;
+        while epoch < epoch_known_to_peer {
             rejoin.schedule(now);
             now = rejoin.due_at().unwrap_or(now);
             assert!(rejoin.is_due(now));
@@ -109,10 +111,8 @@ mod tests {
         );
         // The streak ends, so the step is 1 again.
         now += STREAK_TIMEOUT;
-        assert_eq!(
-            rejoin.advance_epoch(now, 5, Some(9)),
-            10,
-            "a new row, above what was heard"
-        );
+        let current = 5;
+        let conflicting = Some(9);
+        assert_eq!(rejoin.advance_epoch(now, current, conflicting), 10);
     }
 }

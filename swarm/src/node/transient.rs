@@ -3,9 +3,9 @@
 //!
 //! A *transient* pull has nothing to share, so it leaves the task's home. It gets a private
 //! [`Home`] instead, which runs on this node for this pull alone. That home directs the pull to the
-//! neighbours that had finished downloading, and gives it leases for the pieces that they lack. The
-//! caller of `make_transient` must end the pull's sessions, because nothing else withdraws the
-//! pieces that the pull has offered.
+//! neighbours that have already finished downloading, and gives it leases for the pieces that they
+//! lack. The caller of `make_transient` must end the pull's sessions, because nothing else
+//! withdraws the pieces that the pull has offered.
 
 use std::time::Instant;
 
@@ -17,14 +17,17 @@ use crate::home::Home;
 use crate::wire::{Call, Holder};
 
 impl Node {
-    /// Makes a pull transient, and returns whether that has happened. The pull stays as it is if
-    /// its neighbours need it, which is when those that still download outnumber those that have
-    /// finished and offer all pieces that it lacks. It also stays as it is if it needs pieces from
-    /// another zone, or already uses no peers.
+    /// Makes a pull transient, and returns whether that has happened. The pull stays as it is in
+    /// three cases:
     ///
-    /// `choose_window` is called only if none of these reasons applies, so it may have side
-    /// effects, such as making the blob transient. It returns how many pieces to fetch ahead of the
-    /// reader, or `None` to keep the pull as it is.
+    /// - It already uses no peers.
+    /// - It needs pieces from another zone.
+    /// - Its neighbours need it, because more of them are still downloading than are holders. A
+    ///   *holder* here is a neighbour that has finished and offers all pieces that the pull lacks.
+    ///
+    /// `choose_window` is called last, when nothing else can prevent the change. It is therefore
+    /// safe for it to make the blob transient in the cache. It returns how many pieces to fetch
+    /// ahead of the reader, or `None` to keep the pull as it is.
     pub fn make_transient(
         &mut self,
         task: TaskId,
@@ -35,8 +38,8 @@ impl Node {
             return false;
         };
         let pull = &self.pulls[index].pull;
-        // A private home cannot send the pull to holders in other zones, so it would have their
-        // pieces fetched from the upstream.
+        // A private home cannot send the pull to holders in other zones, so the pull would fetch
+        // their pieces from the upstream instead.
         let needs_imports = pull.downloader.has_exporters() && pull.holder_count() == 0;
         if pull.avoids_peers()
             || needs_imports
@@ -47,8 +50,8 @@ impl Node {
         let Some(window_piece_count) = choose_window() else {
             return false;
         };
-        // The pull must not get the responses to its pending calls and its pending requests to open
-        // sessions.
+        // The pull leaves its home and its sessions, so it must not get the responses that are
+        // still due: those to its calls, and those to its requests to open a session.
         self.detach_requests(&task);
         if let Some(home) = self.pulls[index].pull.downloader.home() {
             // `ServiceDown` tells the home that this node has left the task.

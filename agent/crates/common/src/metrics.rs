@@ -12,7 +12,7 @@
 //! | module | subject |
 //! |---|---|
 //! | `challenges`, `mirror_challenges` | registries' demands for credentials |
-//! | `files` | the requests of `darter get` and `dfget` |
+//! | `files` | the requests of `darter get` and of Dragonfly's `dfget` |
 //! | `missed` | misses |
 //! | `outages` | upstreams that are down, and stale responses |
 //! | `runtime_bypass` | the layers that the runtime got without this agent |
@@ -65,7 +65,8 @@ use crate::lock::lock;
 #[allow(missing_docs)]
 #[derive(Debug)]
 pub struct Metrics {
-    /// In this field and the next, "registry" stands for any upstream.
+    /// In this field, in `registry_requests` and in their help texts, "registry" stands for any
+    /// upstream.
     pub registry_bytes: Counter,
     pub registry_requests: Counter,
     pub fallbacks: Family<FallbackLabel, Counter>,
@@ -93,6 +94,8 @@ pub struct Metrics {
     pub runtime_requests: RuntimeRequests,
     checks_failing: Family<CheckLabel, Gauge>,
     certificate_expiry: Family<[(&'static str, String); 1], Gauge>,
+    /// This gauge and the next have a series for each *entry*, an item of the configuration's list
+    /// `hold`. An entry may apply to only some nodes, which it is then said to *select*.
     hold_ready: Family<[(&'static str, String); 1], Gauge>,
     hold_missing_bytes: Family<[(&'static str, String); 1], Gauge>,
     pub hold_folder_bytes: Gauge,
@@ -318,7 +321,7 @@ impl Default for Metrics {
                 "members_lost",
                 "Members that were declared dead, left, or were replaced by a new process",
             ),
-            // The metric's name is discovery's word for bootstrap addresses. It does not count seed
+            // `seeds` is discovery's word for bootstrap addresses. This gauge does not count seed
             // agents.
             bootstrap_addresses: register(
                 metric_registry,
@@ -341,8 +344,8 @@ impl Default for Metrics {
                 "gossip_events_dropped",
                 "Announcements of this node's blobs that were left out of gossip",
             ),
-            // The admin server sets the gauges from here on at each scrape, so they are outdated in
-            // between.
+            // The admin server sets all of the following gauges at each scrape, so they are
+            // outdated between scrapes.
             cache_usable: register(
                 metric_registry,
                 "cache_usable",
@@ -474,7 +477,8 @@ impl Metrics {
     #[must_use]
     pub fn bypassed_bytes(&self) -> u64 {
         let tunnelled: u64 = self.tunnels.bytes_by_host().values().sum();
-        // The runtime's layers may have come through a tunnel, so a sum could count them twice.
+        // The layers that the runtime got without this agent may have come through a blind tunnel,
+        // so a sum could count them twice.
         self.misses.bypassed_bytes() + tunnelled.max(self.runtime_bypasses.bypassed_bytes())
     }
 
@@ -518,7 +522,7 @@ impl Metrics {
 
     /// Replaces the gauges of the entries of `hold`, the configured list of images, models and
     /// files that nodes must always have. Only the entries that select this node have gauges. Each
-    /// item is an entry's name, whether it is ready, and its missing bytes.
+    /// tuple has an entry's name, whether it is ready, and its missing bytes.
     pub fn set_hold_gauges<'a>(&self, entries: impl IntoIterator<Item = (&'a str, bool, u64)>) {
         self.hold_ready.clear();
         self.hold_missing_bytes.clear();
@@ -596,6 +600,7 @@ mod tests {
             let words = text.split(|letter: char| !letter.is_ascii_alphanumeric() && letter != '_');
             let used: BTreeSet<String> = words
                 .filter(|word| word.starts_with("darter_"))
+                // `NAME_count` is a series of the histogram `NAME`.
                 .map(|word| word.trim_end_matches("_count").to_owned())
                 .collect();
             assert!(

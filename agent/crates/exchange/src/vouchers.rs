@@ -1,14 +1,16 @@
 //! Checks the signatures of the pieces that this node receives and sends. Each piece has a *proof*,
 //! which is signed by the member that fetched it from the upstream. A [`Voucher`] replaces the
 //! signatures of a whole *batch*, the pieces of one turn, with one signature. It lists a
-//! [`PieceClaim`] for each piece, which is a hash of the piece's proof and optionally of its
-//! *boundary states*: the internal states of the blob's SHA-256 before and after the piece. A claim
-//! that includes them *covers the midstates*. Its signer has checked that the bytes which lead from
-//! the one state to the other match the digest in the proof. A receiver then computes only the
-//! SHA-256, and not that digest too.
+//! [`PieceClaim`] for each piece, which says that the piece's proof is validly signed.
+//!
+//! A receiver normally hashes a piece twice: with BLAKE3 to compare it with the digest in its
+//! proof, and with SHA-256 for the digest of the whole blob. A claim that *covers the midstates*
+//! saves the BLAKE3. Such a claim includes the piece's *boundary states*, the internal states of
+//! the blob's SHA-256 before and after the piece. It says that the bytes which take SHA-256 from
+//! the first state to the second have the digest in the proof.
 //!
 //! This node sends a piece only with a valid voucher that covers it, or after it has checked the
-//! piece's proof itself. The sender of an invalid piece is therefore always to blame.
+//! piece's proof itself. So if a received piece fails its checks, its sender is to blame.
 
 use std::mem::take;
 use std::sync::Arc;
@@ -161,13 +163,14 @@ impl<'a> BatchVouchers<'a> {
         });
         let mut voucher = claim_with_midstates.and_then(|claim| cache.by_claim.get(&claim));
         if voucher.is_none() {
-            // This node may have accepted the piece by its midstates alone. With no voucher for
-            // them to send on, it must check the bytes against the digest in the proof.
+            // This node may have accepted the piece by its midstates alone. It has no voucher for
+            // those midstates to send with the piece, so it must check the bytes against the digest
+            // in the proof.
             blob.confirm_piece_digest(piece, proof, bytes).await?;
             // A new claim that covers the midstates saves each receiver a hash. But if another
             // member has signed the proof, this node must check that signature before it makes a
-            // claim. That check pays off only if this node has the whole blob, because it then has
-            // many receivers.
+            // claim. That check pays off only if this node has the whole blob, because it then
+            // sends the piece to many peers.
             let has_whole_blob = blob.status() == BlobStatus::Complete;
             let is_new_claim_worthwhile =
                 claim_with_midstates.is_some() && (has_whole_blob || proof.signer == own_signer);

@@ -9,8 +9,8 @@ use darter_swarm::tags::{ManifestType, ResolvedTag};
 use darter_tracker::{Digest, TaskId};
 use serde::{Deserialize, Serialize};
 
-/// Maximum number of manifests and blobs in an image, counting all of its platforms that a node
-/// has. A larger image is left out of the node's list of images.
+/// The limit on the manifests and blobs of an image, counting all of its platforms that a node has.
+/// An image that reaches the limit is left out of the node's list of images.
 pub(crate) const CONTENTS_MAX: usize = 1024;
 
 /// A manifest or a blob of an image.
@@ -125,7 +125,7 @@ pub(crate) struct KeepOrder {
     /// The image. It has no contents in an order that *releases* it, which means that no node is to
     /// keep it any longer.
     pub(crate) image: Image,
-    /// The number of nodes; 0 releases the image.
+    /// The number of nodes that are to keep the image. 0 releases it.
     pub(crate) copies: u8,
     /// Whether the order comes from a *rule*, which is the `keep` setting under `repositories`,
     /// rather than from an operator's command.
@@ -179,6 +179,7 @@ mod tests {
             length: 1,
             manifest_type: None,
         });
+        // The image has the tag `1` in the repository `a` of the registry `r`.
         let image = Image {
             name: "r/a:1".parse().unwrap(),
             named_at: SystemTime::UNIX_EPOCH,

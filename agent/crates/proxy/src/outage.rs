@@ -44,8 +44,9 @@ pub(crate) const SHORT_SILENCE_TIMEOUT: Duration = Duration::from_secs(8);
 pub(crate) struct RouteInfo {
     /// The server to which the request is sent.
     pub(crate) upstream: ProbeTarget,
-    /// The registry's token service. It is probed along with the registry, so that a pull does not
-    /// have to wait for two verdicts in a row.
+    /// The registry's token service. It is probed along with the registry. If both are down, a
+    /// client would otherwise wait for the verdict on the registry, and then again for the verdict
+    /// on the token service.
     pub(crate) token_service: Option<ProbeTarget>,
     /// Whether the agent fetches a token for this request, so that the request cannot succeed
     /// without the token service.
@@ -53,12 +54,15 @@ pub(crate) struct RouteInfo {
     /// The root (`/v2/`) of the client's *fallback*. That is the registry behind a pull-through
     /// cache, to which the client turns by itself after an error.
     pub(crate) client_fallback_registry: Option<ProbeTarget>,
-    /// The requested tag at the fallback, where it may point to a newer image.
+    /// The requested tag at the fallback. The tag may point to a newer image there than in a stale
+    /// response.
     pub(crate) fallback_tag: Option<ProbeTarget>,
     /// Whether the operator has listed the upstream in the configuration. The name of an unlisted
-    /// upstream may be a typing mistake, so its outage is shown to the operator only if the cluster
-    /// has a stale response for the request.
+    /// upstream may be a typing mistake. Its outage is therefore shown to the operator only if the
+    /// cluster has a stale response for the request, which proves that the upstream has once
+    /// worked.
     pub(crate) is_trusted: bool,
+    /// The repository of the requested image or model.
     pub(crate) repository: Repository,
     /// The identity under which the client's grants are recorded for outages.
     pub(crate) identity: OutageIdentity,
@@ -104,7 +108,8 @@ impl RouteInfo {
         std::iter::once(&self.upstream).chain(&self.token_service)
     }
 
-    /// Returns the fallback's root and then the tag there, or nothing unless the request has both.
+    /// Yields `client_fallback_registry` and then `fallback_tag`. Yields nothing if either is
+    /// `None`.
     fn fallback_root_and_tag(&self) -> impl Iterator<Item = &ProbeTarget> {
         let both = self
             .client_fallback_registry

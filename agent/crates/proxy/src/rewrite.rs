@@ -33,7 +33,8 @@ const STEP_BYTES: usize = 16 * 1024;
 pub(crate) enum EntryScanner {
     /// An entry is an HTML tag with the text after it.
     Html,
-    /// An entry is a JSON object that is nested inside `entry_depth` arrays and objects.
+    /// An entry is a JSON object that is nested inside `entry_depth` arrays and objects. In
+    /// `{"files":[{},{}]}`, the two empty objects have the depth 2.
     Json {
         entry_depth: usize,
         position: JsonPosition,
@@ -140,7 +141,7 @@ impl<E: FnMut(&[u8]) -> Option<Vec<u8>>> PageRewriter<E> {
 }
 
 /// Makes a request ask for a response that this module can rewrite: whole, and either plain or
-/// gzip. It still asks for gzip if the client accepts that, to save traffic from the upstream.
+/// gzip. The request asks for gzip if the client's request did, to save traffic from the upstream.
 pub(crate) fn ask_for_rewritable_response(headers: &mut HeaderMap) {
     let accepts_gzip = list_elements(headers, &ACCEPT_ENCODING).any(|coding| coding == "gzip");
     let coding = if accepts_gzip { "gzip" } else { "identity" };
@@ -149,8 +150,9 @@ pub(crate) fn ask_for_rewritable_response(headers: &mut HeaderMap) {
 }
 
 /// Decompresses a response, and applies `edit` to each of its entries. A rewritten entry depends
-/// only on the original entry, so the upstream's `ETag` and `Last-Modified` remain valid for the
-/// result.
+/// only on the original entry, so the result changes only when the page does, and the upstream's
+/// `ETag` and `Last-Modified` remain valid. The body passes unchanged if the status is not 200, or
+/// if it is compressed with anything but gzip.
 pub(crate) fn edit_entries(
     mut response: Response<ResponseBody>,
     scanner: EntryScanner,
@@ -179,6 +181,7 @@ pub(crate) fn edit_entries(
             input: Bytes::new(),
             decoder: is_gzip.then(|| MultiGzDecoder::new(Vec::new())),
         };
+        // `state` is `None` once the end of the page has been sent.
         let chunks = stream::try_unfold(Some((reader, rewriter)), |state| async move {
             let Some((mut reader, mut rewriter)) = state else {
                 return Ok::<_, BoxError>(None);

@@ -23,9 +23,9 @@ pub(super) mod close {
     pub(crate) const NOT_A_MEMBER: VarInt = VarInt::from_u32(4);
 }
 
-/// The limit on an encoded frame: sixteen times the largest bitmap of pieces, which has 8 KiB. The
-/// limit is far above any real message, and still so low that the agent can allocate that much
-/// whenever a peer declares it.
+/// The limit on a *frame*, which is one encoded message on a stream between members. The largest
+/// bitmap of pieces has 8 KiB, so the limit is far above any real message. It is still low enough
+/// that the agent can safely allocate whatever length a peer declares for a frame.
 pub const FRAME_BYTES_MAX: usize = 128 * 1024;
 
 /// Range of the QUIC error codes that carry a TLS alert (RFC 9001, section 4.8).
@@ -151,7 +151,7 @@ impl From<ReadError> for NetError {
 }
 
 /// Returns whether a connection ended because one side rejected the other's certificate, or because
-/// the other presented none.
+/// the other presented none. Any TLS alert counts as such a refusal.
 pub(super) fn is_certificate_refusal(error: &ConnectionError) -> bool {
     let code = match error {
         ConnectionError::TransportError(error) => error.code,

@@ -1,7 +1,7 @@
 //! The hash that tells clients apart by their credentials.
 //!
-//! Cached grants, tokens and connections are looked up by it, and it is part of the names of stored
-//! facts and files. `tests/registry/stored.rs` checks that its values do not change.
+//! Cached grants, tokens and connections are looked up by it, and it goes into the hashes that name
+//! stored facts and files. `tests/registry/stored.rs` checks that its values do not change.
 
 use std::fmt;
 
@@ -50,9 +50,10 @@ impl CredentialHash {
     }
 
     /// Hashes the credentials of a request whose signed headers are sent unchanged
-    /// ([`VerbatimHeaders`](crate::VerbatimHeaders)). It covers only those that a server could tie
-    /// to the connection: cookies, and an `Authorization` that is not an AWS signature. A signature
-    /// and the headers that it covers differ for each request.
+    /// ([`VerbatimHeaders`](crate::VerbatimHeaders)). Requests share a connection only if this hash
+    /// is the same. It covers the credentials by which a server might authenticate the whole
+    /// connection: cookies, and an `Authorization` that is not an AWS signature. A signature
+    /// differs for each request, so hashing it would prevent all reuse of connections.
     pub(crate) fn of_verbatim_headers(headers: &HeaderMap) -> Self {
         let mut stable_headers = HeaderMap::new();
         for (name, value) in headers {
@@ -64,8 +65,9 @@ impl CredentialHash {
         Self::of_headers(&stable_headers)
     }
 
-    /// Mixes a URL's query into the hash, because a query may contain credentials. Callers also
-    /// pass other text, to derive a hash that differs from that of any request's headers.
+    /// Mixes a URL's query into the hash, because a query may contain credentials. Some callers
+    /// pass a text that is no query, to get a hash that no set of headers has. For example,
+    /// `credentials_file` passes the path of a pull-through cache's URL.
     #[must_use]
     pub fn with_query(self, query: Option<&str>) -> Self {
         match query {

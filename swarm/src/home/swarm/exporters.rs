@@ -2,8 +2,9 @@
 //! *import* a piece is to bring it into one's own zone, for all members there.
 //!
 //! If only a few members have the blob in their caches, their uplinks are the bottleneck. So while
-//! the holders of the whole blob are fewer than the zones, they are *spared*: they do not export a
-//! piece that another member has or is about to get. Other zones import the piece from that member.
+//! there are fewer holders of the whole blob than there are zones, those holders are *spared*: they
+//! do not export a piece that another member has or is about to get. Other zones import the piece
+//! from that member.
 
 use darter_tracker::{Bitmap, NodeId, PieceIndex};
 use rand::Rng;
@@ -29,10 +30,11 @@ pub(super) struct Exporters<'a> {
 
 #[derive(Clone, Copy)]
 struct SparedHolders {
+    /// The number of spared holders.
     count: usize,
     /// Whether the zone of a spared holder has a member that is pulling the whole blob. That member
     /// is about to get every piece from the holder.
-    has_puller_in_own_zone: bool,
+    has_puller_in_same_zone: bool,
 }
 
 impl<'a> Exporters<'a> {
@@ -59,7 +61,7 @@ impl<'a> Exporters<'a> {
         let are_complete_holders_scarce = zones_of_complete_holders.len() < swarm.zones.count();
         let spared = are_complete_holders_scarce.then(|| SparedHolders {
             count: zones_of_complete_holders.len(),
-            has_puller_in_own_zone: zones_of_complete_holders
+            has_puller_in_same_zone: zones_of_complete_holders
                 .iter()
                 .any(|zone| is_pulling_in(swarm, *zone, call)),
         });
@@ -128,7 +130,7 @@ impl<'a> Exporters<'a> {
         if self.swarm.fetched_at(piece).is_some() {
             return false;
         }
-        spared.has_puller_in_own_zone
+        spared.has_puller_in_same_zone
             || self.swarm.usable_holder_count(piece, self.call.distrusted) > spared.count
             || self.swarm.zones.importing_zone_count(piece, self.call.now) > 0
     }
@@ -140,7 +142,7 @@ fn is_pulling_in(swarm: &Swarm, zone: Zone, call: &ZoneRequest<'_>) -> bool {
         .zones
         .members(zone)
         .filter_map(|node| swarm.members.get(&node));
-    // `may_pull_partially` means that the member might not pull every piece: its last `PullPiece`
-    // asked for only some pieces, or said that the upstream may allow it just one more request.
+    // `may_pull_partially` means that the member might not pull every piece, for example because
+    // its last `PullPiece` asked for only some.
     members.any(|member| member.is_pulling(call.now) && !member.may_pull_partially)
 }

@@ -3,9 +3,9 @@
 //!
 //! A client that reads a whole blob relies on the agent to verify it, but that check comes at the
 //! blob's end, which the first supplier has not reached. So a *second read* gets the whole blob
-//! from the new supplier, alongside the read of the rest. The last bytes are withheld from the
-//! client until that second read has passed its checks, and has matched the bytes that the client
-//! has received.
+//! from the new supplier, alongside the read of the rest. The second read ends with an error if the
+//! blob fails that check. The last bytes are withheld from the client until the second read has
+//! ended without an error, and its bytes have matched those that the client has received.
 
 use std::future::ready;
 use std::sync::Arc;
@@ -64,7 +64,8 @@ pub(super) async fn open(
     if rest.is_empty() {
         return Ok(stream::empty().boxed());
     }
-    // A part of a large file does not count as whole, because the file's digest checks its bytes.
+    // Only the read of a whole blob needs a second read. `is_whole` is false for a part of a large
+    // file, whose bytes are checked later against the digest of the whole file.
     if is_verified || !read.is_whole() {
         return open_at_supplier(read.continued(rest)).await;
     }
@@ -164,8 +165,8 @@ mod tests {
 
     #[tokio::test]
     async fn the_rest_fails_if_the_supplier_begins_with_other_bytes() {
-        // `had` is what the client has received. The new supplier has "abcd".
-        for (had, expected) in [
+        // The new supplier has "abcd".
+        for (client_has, expected) in [
             ("", Ok("abcd")),
             ("ab", Ok("cd")),
             ("abc", Ok("d")),
@@ -174,15 +175,15 @@ mod tests {
             ("abcde", Err(PullError::UnsafeResume)),
         ] {
             let delivered = Delivered {
-                length: had.len() as u64,
-                checksum: Some(crc32fast::hash(had.as_bytes())),
+                length: client_has.len() as u64,
+                checksum: Some(crc32fast::hash(client_has.as_bytes())),
             };
             let bytes = stream::iter(["ab", "cd"].map(|chunk| Ok(Bytes::from(chunk))));
             let rest = skip_delivered(bytes.boxed(), delivered)
                 .map_ok(Vec::from)
                 .try_concat()
                 .await;
-            assert_eq!(rest, expected.map(Vec::from), "{had}");
+            assert_eq!(rest, expected.map(Vec::from), "{client_has}");
         }
     }
 }

@@ -3,9 +3,9 @@
 //!
 //! Requests count as one client's if they have the same URL and headers, apart from the range. A
 //! request is always checked if it has no range, an open-ended one, ranges of over 1 MiB in all, or
-//! `no-cache`. Such a request also discards the cached check for its URL and credentials. Callers
-//! do that with `forget` too, as when a forwarded request may have shown a newer version of the
-//! file.
+//! `no-cache`. Such a request also discards the cached check for its URL and credentials. Other
+//! modules discard a check with `forget`, for example after a bypass, whose response may have had a
+//! newer version of the file.
 
 use std::num::NonZeroUsize;
 use std::sync::{Arc, Mutex};
@@ -38,13 +38,14 @@ pub(crate) struct FileChecks {
     /// Has two kinds of entry. The hash of a server and credentials maps to `true` if the server
     /// has accepted those credentials. An [`UpstreamRequest::url_and_credentials_hash`] maps to
     /// `false` if the last check of that request was refused. The table grants nothing:
-    /// `file::access` only uses it to choose between HEAD and GET for a check.
+    /// `file::access` only uses it to predict a refusal. It then checks with a GET, because the
+    /// refusal of a HEAD has no body to pass on to the client.
     pub(crate) head_or_get_hints: LruTable<blake3::Hash, bool, { CHECKS_MAX.get() }>,
 }
 
 /// One check, which may still be in flight.
 struct FileCheck {
-    /// The hash of the check's method and the client's headers. See [`fingerprint`].
+    /// The check covers only requests with this [`fingerprint`].
     fingerprint: blake3::Hash,
     /// Is set to the grant when the check ends, or to `None` if the result covers no other request.
     grant: OnceCell<Option<AccessResult>>,
@@ -61,7 +62,8 @@ impl Default for FileChecks {
 
 impl FileChecks {
     /// Returns a grant that covers the request, or else the result of `ask`, which checks with the
-    /// upstream. If `must_check_by_get` is true, no earlier check by HEAD covers the request.
+    /// upstream. A check covers only requests with the same `must_check_by_get`, so that a check by
+    /// HEAD never replaces one that must be a GET.
     pub(crate) async fn reuse_grant_or_check(
         &self,
         request: &UpstreamRequest,
@@ -86,6 +88,7 @@ impl FileChecks {
         match (own_result, grant) {
             (Some(access_result), _) => access_result,
             (None, Some(access_result)) if Instant::now() < expires_at => access_result,
+            // Another request has made the check, but its result is not reusable or has expired.
             _ => ask.await,
         }
     }
@@ -139,7 +142,8 @@ fn reusable_grant(access_result: &AccessResult) -> Option<AccessResult> {
     cacheable(access_result.clone())
 }
 
-/// Hashes the check's method, and the headers that all ranges of one client have in common.
+/// Hashes `must_check_by_get` and the request's headers, except those that may differ between the
+/// range requests of one client.
 fn fingerprint(request: &UpstreamRequest, must_check_by_get: bool) -> blake3::Hash {
     let fields = request
         .headers
@@ -196,7 +200,8 @@ mod tests {
     async fn a_check_covers_only_the_next_ranges_of_its_client() {
         let checks = FileChecks::default();
         let range = ("range", "bytes=0-1");
-        for (request, is_asked) in [
+        // The requests are sent in this order, so each finds the checks of the earlier ones.
+        for (request, should_ask_upstream) in [
             (&[range][..], true),
             (&[("range", "bytes=-5")], false),
             (&[("range", "bytes=1-2,7-9")], false),
@@ -214,7 +219,7 @@ mod tests {
             (&[range], true),
         ] {
             let was_asked = asks_upstream(&checks, request, &[]).await;
-            assert_eq!(was_asked, is_asked, "{request:?}");
+            assert_eq!(was_asked, should_ask_upstream, "{request:?}");
         }
         for response in [("cache-control", "no-cache"), ("set-cookie", "a=b")] {
             tokio::time::advance(CHECK_TTL).await;

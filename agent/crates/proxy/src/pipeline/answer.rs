@@ -32,14 +32,15 @@ use crate::outage::gateway;
 use crate::outcome::{Failure, Outcome};
 
 /// The limit on *late attempts*: those that go on after their clients have got a stale response.
-/// Any further late attempt is cancelled.
+/// They go on so that a refusal still revokes the client's grant. A late attempt beyond the limit
+/// is cancelled.
 const LATE_ATTEMPTS_MAX: usize = 1024;
 
 /// How long a late attempt may go on.
 const LATE_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// The stale responses for one image, model or host are logged at most once in this interval,
-/// except that each one for a tag or branch is logged.
+/// The stale responses for one image, model or host are logged at most once in this interval. Those
+/// for a tag or branch are always logged, because the tag or branch may have moved.
 const STALE_LOG_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The number of images, models and hosts that are remembered as recently logged. One that is
@@ -52,8 +53,8 @@ pub(super) type RequestAndOutcome = (Arc<ClientRequest>, Outcome);
 /// Takes requests through the steps "describe" and "open".
 pub(crate) struct OutcomeResolver {
     pub(crate) adapters: Arc<Adapters>,
-    /// Tells whether any member is in a hot restart. That member may be the only one with the facts
-    /// or the bytes for a stale response, so the request may wait for it.
+    /// Tells whether any member is in a hot restart. Such a member may be the only one with the
+    /// facts or the bytes for a stale response, so a request may wait until the restart has ended.
     pub(crate) member_reports: OnceLock<Arc<MemberReports>>,
     late_attempts: BackgroundTasks,
     recently_logged_stale: Expiring<String>,
@@ -99,7 +100,8 @@ impl OutcomeResolver {
             let retry = attempt::send(self.adapters.clone(), alternative.into()).await;
             request = retry.request;
             match self.open(&request, retry.result).await {
-                // Only a success or a challenge is of more use than the first failure.
+                // The client gets the first failure, unless the retry has succeeded or has led to a
+                // challenge, which the client can answer.
                 Err(failure) if failure.challenge().is_none() => {}
                 better => outcome = better,
             }
@@ -114,7 +116,8 @@ impl OutcomeResolver {
         if let Ok(reply) = &mut outcome
             && !token_guards.is_empty()
         {
-            // The closure holds the guards for as long as the body lasts.
+            // The closure does nothing. It only owns the guards, so that they are dropped with the
+            // body.
             let body = take(reply.response.body_mut()).inspect_err(move |_| _ = &token_guards);
             *reply.response.body_mut() = body.boxed_unsync();
         }
@@ -144,6 +147,8 @@ impl OutcomeResolver {
                     }
                 };
             match self.open(&request, result).await {
+                // The direct request has failed, so no route is left. The adapter may still turn
+                // the failure into a reply, such as a redirect.
                 Err(failure) if Arc::ptr_eq(&request, direct_request) => {
                     let outcome = self
                         .adapters

@@ -53,8 +53,9 @@ impl NodeCredentials {
                         .split_once("://")
                         .map_or(host_or_url, |(_, rest)| rest);
                     let host: HostPort = without_scheme.split('/').next()?.parse().ok()?;
-                    // containerd looks credentials up by the host that it contacts, so for Docker Hub
-                    // only `DOCKER_HUB_API_HOST` matches.
+                    // containerd looks credentials up by the host that it contacts, which for
+                    // Docker Hub is `DOCKER_HUB_API_HOST`. It never uses credentials that are
+                    // listed under another name of Docker Hub, such as `docker.io`.
                     let is_used =
                         registry_name(&host) != DOCKER_HUB_NAME || host.host == DOCKER_HUB_API_HOST;
                     is_used.then_some((host, basic_header(auth_table)?))
@@ -71,8 +72,9 @@ impl NodeCredentials {
         self.credentials.iter().map(|(host, _)| host)
     }
 
-    /// Returns the server that the agent contacts for a registry's images, with the credentials
-    /// that containerd's configuration has for that server.
+    /// Returns the server that the agent contacts for a registry's images, which is the registry or
+    /// its pull-through cache. Also returns the credentials that containerd's configuration has for
+    /// that server.
     pub(super) fn for_images_of(
         &self,
         registry: &HostPort,
@@ -137,6 +139,7 @@ fn basic_header(auth_table: &Item) -> Option<HeaderValue> {
     };
     let user_and_password = match (text("username"), text("identitytoken")) {
         (Some(user), _) => format!("{user}:{}", text("password").unwrap_or_default()).into_bytes(),
+        // As in containerd, an empty user name marks the password as an identity token.
         (None, Some(token)) => format!(":{token}").into_bytes(),
         (None, None) => STANDARD.decode(text("auth")?).ok()?,
     };

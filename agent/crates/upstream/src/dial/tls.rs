@@ -57,7 +57,8 @@ impl RegistryTls {
         private_cas: impl IntoIterator<Item = (HostPattern, &'a [CertificateDer<'static>])>,
     ) -> Result<Self, TlsSetupError> {
         let system_roots: Arc<[_]> = rustls_native_certs::load_native_certs().certs.into();
-        let default_config = config_trusting([system_roots.clone(), Arc::default()])?;
+        let no_private_cas: Arc<[CertificateDer<'static>]> = Arc::default();
+        let default_config = config_trusting([system_roots.clone(), no_private_cas])?;
         let configs = private_cas.into_iter().map(|(pattern, cas)| {
             let config = config_trusting([system_roots.clone(), cas.into()])?;
             Ok((pattern, config))
@@ -100,9 +101,9 @@ impl RegistryTls {
             .map(PrivateCa)
     }
 
-    /// Starts TLS on `link` and verifies that the server is `name`. If the server has no configured
-    /// CA, `extra_ca`, such as that of a registry that has redirected to it, is trusted in addition
-    /// to the system roots.
+    /// Starts TLS on `link` and verifies that the server is `name`. The system roots are always
+    /// trusted. So is the server's own private CA, or `extra_ca` if the server has none. After a
+    /// redirect, `extra_ca` is the CA of the registry that has sent the redirect.
     pub(super) async fn start_tls(
         &self,
         link: UpstreamStream,
@@ -138,8 +139,9 @@ impl RegistryTls {
         // itself.
         Err(match tls_cause(&source) {
             _ if source.kind() != io::ErrorKind::InvalidData => DialError::Connect { host, source },
-            // The certificate's CA is unknown, a different CA has the same name, or the certificate
-            // is itself a CA. The three variants stand for these cases, in this order.
+            // `BadSignature` means that a trusted CA has the name of the certificate's issuer, but
+            // another key. `Other` is what rustls reports if the server presents a CA's certificate
+            // as its own.
             Some(rustls::Error::InvalidCertificate(UnknownIssuer | BadSignature | Other(_))) => {
                 DialError::Untrusted { host, port, source }
             }
@@ -154,7 +156,7 @@ impl RegistryTls {
 }
 
 /// Returns a `DialError` if `error` means that the server has refused the client certificate, or
-/// requires one that it has not got.
+/// requires a client certificate and has received none.
 pub(crate) fn client_certificate_error(
     host: &str,
     port: u16,
