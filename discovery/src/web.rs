@@ -102,14 +102,14 @@ async fn fetch(url: &Uri) -> Result<String, String> {
 /// Each request gets a new client, since requests are rare and the system's trust store may change.
 fn build_client() -> Result<WebClient, String> {
     let provider = rustls::crypto::aws_lc_rs::default_provider();
-    let connector = HttpsConnectorBuilder::new().with_provider_and_native_roots(provider);
-    let connector = connector
+    let tls_builder = HttpsConnectorBuilder::new().with_provider_and_native_roots(provider);
+    let tls_builder = tls_builder
         .map_err(|error| format!("the system's certificate authorities cannot be read: {error}"))?;
     let mut tcp_connector = HttpConnector::new_with_resolver(Resolver);
-    // This connector also carries `https` URLs, for which the wrapper adds TLS.
+    // The TCP connector must accept `https` URLs too. The `HttpsConnector` around it adds TLS.
     tcp_connector.enforce_http(false);
-    let connector = connector.https_or_http().enable_http1();
-    Ok(Client::builder(TokioExecutor::new()).build(connector.wrap_connector(tcp_connector)))
+    let tls_builder = tls_builder.https_or_http().enable_http1();
+    Ok(Client::builder(TokioExecutor::new()).build(tls_builder.wrap_connector(tcp_connector)))
 }
 
 /// Lets hyper resolve host names with [`lookup_host`].

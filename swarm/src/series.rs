@@ -9,8 +9,9 @@ pub(crate) fn is_long_run() -> bool {
     std::env::var_os("CI").is_some()
 }
 
-/// Returns `count_in_ci` seeds in CI, and otherwise the first tenth of them. That tenth is raised
-/// to five if there are as many, since some tests choose among five cases by the seed.
+/// Returns `count_in_ci` random seeds in CI, and otherwise the first tenth of them. Some tests
+/// choose among five cases by the seed, so there are at least five seeds, unless `count_in_ci` is
+/// smaller.
 pub(crate) fn random_seeds(count_in_ci: u64) -> std::ops::Range<u64> {
     0..if is_long_run() {
         count_in_ci

@@ -43,8 +43,9 @@ pub enum OpeningFrame {
     },
     /// Requests a turn. The response is a [`TurnReply`], possibly after some `Queued` frames.
     ///
-    /// Closing the stream gives up the turn. A peer that uses the turn keeps the stream open until
-    /// the piece has arrived, or requests the next turn with a [`TurnFrame`] once it has chosen the
+    /// Closing the stream gives up the turn. The piece itself is requested on another stream. A
+    /// requester that uses the turn keeps this stream open until the piece has arrived. It may
+    /// instead request the next turn on this stream, with a [`TurnFrame`], once it has chosen the
     /// piece.
     RequestTurn {
         /// The task.
@@ -164,7 +165,8 @@ pub struct NodeReport {
     pub name: String,
     /// The agent's version.
     pub version: String,
-    /// The bytes received from members, except those downloaded only to serve other nodes.
+    /// The bytes received from peers, except those that this member has downloaded only to serve
+    /// other nodes, and not for its own clients.
     #[serde(rename = "from_members")]
     pub bytes_from_peers: u64,
     /// The bytes that the swarm has received from upstreams.
@@ -228,9 +230,10 @@ pub enum DamageNotice {
     IsResumeRefused {
         /// The task.
         task: TaskId,
-        /// The start of an open-ended range, or `None` for a closed range, which names its end. A
-        /// closed range may belong to a new download that goes range by range, so it is refused
-        /// only shortly after the damage, whatever its start.
+        /// The start of an open-ended range, or `None` for a closed range that ends at the file's
+        /// last byte. Such a range may also be the last request of a new download that goes range
+        /// by range. So it is refused only for a short time after the wrong bytes were recorded,
+        /// whatever its start.
         offset: Option<u64>,
     },
     /// To all members: these pieces differ from the upstream's bytes. A member that has one of them
@@ -305,7 +308,7 @@ pub enum Call {
     AskTag {
         /// The tag.
         tag: TagId,
-        /// The media types that the caller's client accepts.
+        /// A hash of the media types that the caller's client accepts.
         accepts: AcceptHash,
         /// A result must be younger than this.
         fresh: Duration,
@@ -408,8 +411,8 @@ pub enum TurnReply {
         /// range that it lies in also says which features the sender supports
         /// ([`TurnTicket`](crate::upload::TurnTicket)).
         ticket: u64,
-        /// The piece that the sender suggests, because it has yet to pass it on. The sender cycles
-        /// through such pieces, so that peers take different ones.
+        /// A piece that the sender suggests, because no neighbour is known to have it yet. The
+        /// sender cycles through such pieces, so that peers take different ones.
         suggested: Added<PieceIndex>,
     },
     /// The queue is full.
@@ -461,7 +464,9 @@ mod tests {
     use super::*;
 
     /// These bytes must not change. A member of an earlier release fails to decode an appended
-    /// variant, as this release does with variant 8 in the last assertion.
+    /// variant, as this release does with variant 8 in the last assertion. Each variant's encoding
+    /// begins with its index, such as 6 for `Call::AskTag`. A `Duration` is encoded as its seconds
+    /// and nanoseconds, and the number 200 as the varint `[200, 1]`.
     #[test]
     fn new_variants_and_fields_are_appended() {
         let tag = TagId::new("https://r:443", "a", "b");

@@ -1,12 +1,14 @@
 //! The conformance suite for [`Tracker`] implementations. It checks observable effects only. Both
 //! the in-memory tracker and the agent's tracker, which calls homes over real sockets, pass it.
 //!
-//! The suite's methods name a member by its index in `Subjects::members`.
+//! The suite's methods name a member by its index in `Subjects::members`. For example,
+//! `self.register(0, task, None)` registers the first member, which states no pieces.
 //!
 //! The suite is `async` and runs on the caller's executor.
 //!
-//! Two names come from Dragonfly v1. With `service_down`, a member leaves one task. With a
-//! `ClientErrorRequest`, it reports a peer that has failed to deliver pieces.
+//! Two names come from Dragonfly v1, another peer-to-peer distributor of images. With
+//! `service_down`, a member leaves one task. With a `ClientErrorRequest`, it reports a peer that
+//! has failed to deliver pieces.
 //!
 //! `Added` wraps an optional field that was added to a message after its first version.
 //! `Added::default()` leaves the field unset.
@@ -54,6 +56,9 @@ const PIECE_COUNT: u32 = 4;
 /// take a lease.
 const CAN_FETCH: bool = true;
 const CANNOT_FETCH: bool = false;
+
+/// The `lease` of a report that only lists pieces.
+const NO_LEASE: Option<Lease> = None;
 
 /// Returns all pieces of a task, as one run.
 fn all_pieces() -> Vec<PieceRange> {
@@ -182,7 +187,7 @@ impl<T: Tracker> Suite<'_, T> {
             have: None,
             lacking: all_pieces(),
             urgent: None,
-            can_fetch: true,
+            can_fetch: CAN_FETCH,
             registry: Added::default(),
         };
         let outcome = self
@@ -293,7 +298,7 @@ impl<T: Tracker> Suite<'_, T> {
         self.report(
             0,
             task,
-            None,
+            NO_LEASE,
             vec![PieceRange {
                 first: lease.pieces.first,
                 count: 1,
@@ -419,7 +424,7 @@ impl<T: Tracker> Suite<'_, T> {
     async fn all_pieces_mean_finish(&self) -> Result<(), String> {
         let task = self.task(6);
         self.register(0, task, None).await?;
-        self.report(0, task, None, all_pieces()).await?;
+        self.report(0, task, NO_LEASE, all_pieces()).await?;
         let outcome = self.pull_piece(0, task, CAN_FETCH).await?;
         ensure(
             outcome

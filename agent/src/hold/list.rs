@@ -31,8 +31,8 @@ fn update_volume_links(context: &HoldContext, starting: &[HoldEntry]) -> io::Res
     // This removes the links that no entry of the current list needs.
     context.disk.retain_volumes(&context.status.entries())?;
     for entry in starting {
-        // This undoes any earlier removal of the entry, and saves the settings that decide when its
-        // old revisions are deleted.
+        // This deletes the mark that `remove` has left if the entry was unlisted before. It also
+        // saves the settings that decide when the entry's old revisions are deleted.
         context.disk.mark_entry_held(entry)?;
         let record = context.disk.read_record(&entry.name);
         // A content ID identifies what the entry names. All revisions of a model share one ID.
@@ -85,8 +85,8 @@ pub(super) async fn remove_unlisted(context: &HoldContext) {
     }
 }
 
-/// Removes an entry, and returns whether that has succeeded. Its files stay while they may be in
-/// use.
+/// Removes an entry, and returns whether that has succeeded. The entry's files stay on the disk as
+/// long as a pod or a client may be using them.
 pub(super) async fn remove(context: &HoldContext, name: &str) -> bool {
     let owned_name = name.to_owned();
     let removed = context.run_disk_work(move |disk| {

@@ -41,7 +41,7 @@ pub(super) struct Mounts {
     pub(super) coverage: MountCoverage,
 }
 
-/// Which mounts the agent is sure to have seen without exception.
+/// The kind of mounts of which the agent is sure to have seen every one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum MountCoverage {
     /// The persistent volume claims of pods. The kubelet mounts those on the host, so they appear
@@ -49,7 +49,7 @@ pub(super) enum MountCoverage {
     Claims,
     /// The volumes of all running containers.
     Containers,
-    /// The agent may have missed any mount.
+    /// There is no such kind: the agent may have missed a mount of any kind.
     Nothing,
 }
 
@@ -59,10 +59,10 @@ impl MountTableSource {
             return Mounts::of_visible_processes();
         };
         let table = read_table(path).unwrap_or_default();
-        // The agent's own pod has volumes. So a table without any pod's volume means that the
-        // kubelet runs in another mount namespace, as on OpenShift. The file must also have the
-        // format of `mountinfo`, whose lines contain " - ". The format of /proc/mounts does not say
-        // which directory of a file system is mounted.
+        // The host's table should show at least the volumes of the agent's own pod. So a table
+        // without any pod's volume means that the kubelet runs in another mount namespace, as on
+        // OpenShift. The file must also have the format of `mountinfo`, whose lines contain " - ".
+        // The format of /proc/mounts does not say which directory of a file system is mounted.
         let is_mountinfo = table.lines().all(|line| line.contains(" - "));
         let shows_claims = table.contains(POD_VOLUME_PATH_MARKER) && is_mountinfo;
         Mounts {
@@ -80,7 +80,8 @@ impl Mounts {
     fn of_visible_processes() -> Self {
         let in_proc = fs::read_dir("/proc").into_iter().flatten().flatten();
         let tables = in_proc.filter_map(|entry| read_table(&entry.path().join("mountinfo")));
-        // Under systemd's `ProtectProc`, process 1 is hidden like all processes of other users.
+        // Under systemd's `ProtectProc`, process 1 is hidden like all processes of other users. Its
+        // name is then unreadable, so `sees_host` is false.
         let sees_host = fs::read_to_string("/proc/1/comm").is_ok_and(|init_name| {
             fs::read_to_string("/proc/self/comm")
                 .is_ok_and(|agent_name| is_init_of_host(&init_name, &agent_name))

@@ -4,8 +4,8 @@
 //!
 //! A run is read on *credit*: the code that does the IO reads only the pieces that
 //! [`Action::ReadBatch`] allows. A piece is *in flight* from that permission until it is stored.
-//! The task can thus stop reading a response for a while, and bounds the pieces that wait in memory
-//! for the disk. A run is *open* until its last few pieces are in flight.
+//! The downloader can thus stop reading a response for a while, and can bound the pieces that wait
+//! in memory for the disk. A run is *open* until its last few pieces are in flight.
 //!
 //! A *report* is a `ReportPiece` call, which renews or releases a run's lease. The *registry* is
 //! the upstream, of whatever kind. In a lease `(NodeId, LeaseId)`, the node is the home that has
@@ -37,13 +37,13 @@ use crate::times;
 /// loses its lease. For other registries, [`times::LONGEST_WAIT`] applies.
 pub const FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Limit on the batches of a run that the caller may read but has not yet passed to
+/// Limit on the batches of a run that the code that does the IO may read but has not yet passed to
 /// `handle_upstream_pieces`. Each batch has at least one piece.
 pub const READ_AHEAD_BATCHES_MAX: u32 = READ_AHEAD_PIECES;
 
-/// Limit on concurrent runs for partial reads, in which clients want only ranges of the blob. It is
-/// one less than a `Register` call to the home can list, because one more run may overlap with
-/// them.
+/// Limit on concurrent runs for partial reads, in which clients want only ranges of the blob. A
+/// `Register` call lists this node's runs, so that a new home can grant leases for them. The limit
+/// is one less than that call can list, because one more run may overlap with the others.
 const PARTIAL_READ_RUNS_MAX: usize = RegisterRequest::RUNS_MAX - 1;
 
 const _: () = assert!(
@@ -66,8 +66,8 @@ pub(super) struct UpstreamRuns {
     pub(super) sample: UpstreamSample,
     /// Whether slow runs may be hedged, and slow peers replaced by the upstream.
     pub(super) may_replace_slow_sources: bool,
-    /// Whether the requests of the pull's current clients allow tail runs. A signed request does
-    /// not.
+    /// Whether the requests of the pull's current clients allow tail runs. A request whose headers
+    /// the client has signed, as for S3, does not.
     may_fetch_tails: bool,
     /// Whether a tail run has failed in a way that the next one would too.
     refuses_tails: bool,
@@ -83,6 +83,7 @@ pub(super) struct UpstreamRuns {
     /// The pieces that this node has never uploaded, and that no neighbour is known to hold. They
     /// have come from the upstream or from another zone, or were stored before the pull began.
     unshared: BTreeSet<PieceIndex>,
+    /// Decides when a failed request is retried, and when the pull gives up.
     pub(super) policy: RetryPolicy,
     /// The time of the last failure that `policy` has counted, if that came with a pause.
     paused_at: Option<Instant>,
@@ -317,7 +318,8 @@ impl UpstreamRuns {
             state.last_piece_at = now;
             // A scattered run fetches only a few of the pieces that it spans, so it shows no pace.
             if state.next_piece >= state.pieces.end() && state.scattered_pieces_left.is_none() {
-                // `REPEAT_DELAY_MIN` serves only as a lower bound, which keeps the pace finite.
+                // An elapsed time of zero would give an infinite pace. `REPEAT_DELAY_MIN` is used
+                // here only because it is short.
                 let elapsed = now
                     .saturating_duration_since(state.started_at)
                     .max(times::REPEAT_DELAY_MIN);
@@ -381,12 +383,12 @@ impl UpstreamRuns {
             pause.map(|pause| now + pause.min(times::BACKOFF_MAX)),
         );
         match pause {
-            // Many runs may be told to pause at once, which counts as one failure. This run began
-            // before that one failure was counted.
+            // This run was already under way when another run was told to pause. The registry may
+            // tell many runs to pause at once, and only the first of them counts as a failure.
             Some(pause) if self.paused_at.is_some_and(|at| state.started_at < at) => {
                 // The agent delays a client's response headers for at most `HEADERS_DELAY_MAX`. If
-                // the pause would last until then, the upstream counts as failing now, so that the
-                // client can still get its 429 or 503.
+                // the pause would last until then, the upstream counts as failing now. The pull can
+                // then give up while the client can still be sent the upstream's 429 or 503.
                 self.policy.mark_failing_if_long_pause(pause, now);
                 self.policy.defer_requests_until(now + pause);
             }
@@ -590,8 +592,9 @@ impl UpstreamRuns {
         }
         let mut runs = self.runs.iter();
         let (&run, state) = runs.find(|(_, run)| run.lease == Some(lease))?;
-        // The home may lease the blob to another member, but this response continues. Without
-        // ranges, a new response would start at the first byte and could stall at the same place.
+        // The home may now lease the blob to another member, but this response continues. The
+        // registry ignores ranges, so a new response would start at the first byte and could stall
+        // at the same place.
         if state.reads_whole_blob() && state.response == ResponseState::Streaming {
             return None;
         }
@@ -611,8 +614,9 @@ impl UpstreamRuns {
     /// Ends all runs, because the task is complete.
     pub(super) fn stop_all(&mut self, actions: &mut VecDeque<Action>) {
         for (run, state) in std::mem::take(&mut self.runs) {
-            // The release reports the run's latest pieces. Any other lease ends by itself, once the
-            // home learns that all its pieces are stored.
+            // A lease is released only if its run has unreported pieces, which the release then
+            // reports. Any other lease ends by itself, once the home learns that all pieces of that
+            // lease are stored.
             self.queue_release(state.lease.filter(|_| state.has_unreported_pieces), None);
             if state.next_piece < state.pieces.end() || state.extent == ResponseExtent::BeyondRun {
                 actions.push_back(Action::StopRun { run });

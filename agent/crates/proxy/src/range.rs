@@ -4,9 +4,9 @@
 //! <https://github.com/distribution/distribution/blob/v3.0.0/registry/storage/blobserver.go>
 //!
 //! This module follows that function, so that clients get the same responses as from a registry. A
-//! malformed header gets a 416. An empty list selects the whole blob, as do ranges that add up to
-//! more than the blob's length. An empty suffix range on its own (`bytes=-0`) is *left to the
-//! registry*: the agent forwards the request. In a list, such a range is ignored.
+//! malformed header gets a 416. An empty list of ranges (`bytes=`) selects the whole blob, as do
+//! ranges that add up to more than the blob's length. An empty suffix range on its own (`bytes=-0`)
+//! is *left to the registry*: the agent forwards the request. In a list, such a range is ignored.
 
 use std::ops::Range;
 
@@ -14,16 +14,17 @@ use darter_upstream::parse_decimal;
 use http::header::{ACCEPT_RANGES, CONTENT_LENGTH, CONTENT_RANGE, CONTENT_TYPE, RANGE};
 use http::{HeaderMap, HeaderValue, Response, StatusCode};
 
-/// Maximum number of ranges per request, which is the number of runs that one lease can cover.
-/// containerd's lazy-pulling snapshotters request all the ranges for one read at once. The agent
-/// refuses a request for more ranges of a blob, after which a snapshotter requests one range at a
-/// time.
+/// Maximum number of ranges per request, which is the number of runs that the one lease of a
+/// scattered pull can cover. containerd's lazy-pulling snapshotters request all the ranges for one
+/// read at once. The agent refuses a request for more ranges of a blob, after which a snapshotter
+/// requests one range at a time.
 const RANGES_MAX: usize = darter_swarm::scatter::RUNS_MAX;
 
-/// Requests for ranges of a file, up to this total length, may share one access check at the
-/// upstream. The response to such a request starts only once all its bytes have arrived, unless
-/// that takes too long (see `open::open_ranges`). So if the file has changed since the check, the
-/// agent finds out before the response starts, and does not have to break it off.
+/// Requests for ranges of a file, up to this total length, may share one *access check*: the
+/// request with which the agent asks the upstream whether the client may read the file, and which
+/// version the file has. The response to such a request starts only once all its bytes have
+/// arrived, unless that takes too long (see `open::open_ranges`). So if the file has changed since
+/// the check, the agent finds out before the response starts, and does not have to break it off.
 pub(crate) const SHORT_RANGES_BYTES_MAX: u64 = 1 << 20;
 
 /// A parsed `Range` header, not yet resolved against a length.

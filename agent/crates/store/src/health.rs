@@ -111,8 +111,9 @@ impl Store {
         let mut index = lock(&self.index);
         for (task, blob) in found {
             self.record_growth(blob.geometry().length());
-            // If the directory was replaced, the index may still have a blob of this task from the
-            // previous directory. That blob stays in the index, because it may be in use.
+            // If the directory was replaced, the index (the table of all blobs) may still have a
+            // blob of this task from the previous directory. That blob stays in the index, because
+            // it may be in use.
             index.entry(task).or_insert(blob);
         }
         Ok(())
@@ -228,7 +229,9 @@ impl Store {
         }
     }
 
-    /// Removes a blob whose files are missing or damaged. Blocking. Takes the disk lock.
+    /// Removes a blob whose files are missing or damaged. If the index no longer has this very
+    /// blob, the blob is only marked as gone, because the task's files may now be another blob's.
+    /// Blocking. Takes the disk lock.
     pub(super) fn remove_invalid(&self, blob: &Blob) {
         let _disk_guard = lock(&self.context.disk_lock);
         if self.is_indexed(blob) {

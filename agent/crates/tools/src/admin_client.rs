@@ -43,8 +43,8 @@ pub struct AdminArgs {
 
 const TOKEN_FILE_VARIABLE: &str = "DARTER_ADMIN_TOKEN_FILE";
 
-/// Returns whether the variable may have been set to the token itself. `--help` shows the values of
-/// variables, and must not show that one.
+/// Returns whether `TOKEN_FILE_VARIABLE` may have been set to the token itself instead of a path.
+/// `--help` shows the values of variables, and must not show a token.
 fn may_variable_hold_token() -> bool {
     std::env::var_os(TOKEN_FILE_VARIABLE)
         .is_some_and(|value| darter_config::may_be_secret(value.as_ref()))
@@ -115,8 +115,10 @@ impl AdminArgs {
         Ok(String::from_utf8_lossy(&response).into_owned())
     }
 
-    /// Sends a request with the token from `--token-file`. Without that option, the local agent's
-    /// token is sent only after a response with `WWW-Authenticate`.
+    /// Sends a request with the token from `--token-file`. Without that option, the request is
+    /// first sent without a token. If the response demands one with `WWW-Authenticate`, the request
+    /// is repeated with the token from the local agent's configuration, provided that it goes to
+    /// that agent.
     async fn send_with_token(
         &self,
         method: Method,

@@ -7,7 +7,7 @@
 //!
 //! A request's `Purpose` decides the timeouts of its connection. `ContentOrAccessCheck` is the
 //! purpose of the agent's own requests for content, and `ReadWithoutFailover` that of most
-//! forwarded reads.
+//! forwarded reads. An *access check* asks the upstream whether a client may read a blob or a file.
 
 use std::ops::Range;
 
@@ -59,8 +59,9 @@ impl FollowedResponse {
             && destination.is_none_or(|destination| self.has_reached(destination))
     }
 
-    /// Returns whether the redirects have led to or through `destination`. Some servers answer a
-    /// HEAD themselves, and redirect only a GET to their storage.
+    /// Returns whether the redirects have led to or through `destination`. The destination may have
+    /// been learnt from a HEAD. Some servers answer a HEAD themselves, and redirect only a GET to
+    /// their storage. The GET then only passes through the destination.
     fn has_reached(&self, destination: &str) -> bool {
         is_at(&self.url, destination) || is_at(&self.last_url_on_requested_server, destination)
     }
@@ -116,7 +117,7 @@ impl Upstream {
         {
             return result;
         }
-        let Some((target, _)) = self.redirects.get(request) else {
+        let Some((target, _redirected_at)) = self.redirects.get(request) else {
             return self.get_ranges(request, ranges).await;
         };
         match self.get_ranges_from_target(request, target, ranges).await {
@@ -191,9 +192,10 @@ impl Upstream {
     }
 
     /// Requests ranges from the request's destination, after the upstream has redirected to
-    /// `other_url` instead. A server that rotates among download sites does so, and nothing shows
-    /// that two sites have the same file. Returns `None` if the destination is on the requested
-    /// server, would lose TLS, or does not serve the required version.
+    /// `other_url` instead. That happens if the upstream rotates among several download sites. The
+    /// response from `other_url` is not enough, because nothing shows that two sites have the same
+    /// file. Returns `None` if the destination is on the requested server, would lose TLS, or does
+    /// not serve the required version.
     async fn get_ranges_from_destination(
         &self,
         request: &UpstreamRequest,
@@ -261,8 +263,8 @@ impl Upstream {
         request: &UpstreamRequest,
         extra_headers: Option<HeaderMap>,
     ) -> FollowResult {
-        // The upstream may now redirect to another target than the cached one, and the next fetch
-        // must go there too.
+        // The upstream may redirect this request to another target than the cached one. Later
+        // requests for ranges must then not go to the old target.
         self.redirects.forget(request);
         let mut headers = headers::for_blob(&request.headers);
         headers.extend(extra_headers.unwrap_or_default());
@@ -444,7 +446,8 @@ struct Hop {
 
 impl Hop {
     /// Returns a request to a host that a redirect has named. The request is anonymous. Otherwise
-    /// that host could get the agent's credentials sent to a server of its choice.
+    /// that host could send a challenge with a realm of its choice, and the agent would send its
+    /// credentials there.
     fn to_other_host(target: UpstreamTarget) -> Self {
         Self {
             target,

@@ -53,7 +53,8 @@ pub struct UpstreamRequest {
 pub struct PullThroughNamespace {
     /// The registry's name in image references, such as `docker.io`.
     pub name: String,
-    /// Whether the cache serves another registry under the same URL.
+    /// Whether the cache also serves another registry under the same URL, so that only the `ns`
+    /// parameter tells the two apart.
     pub is_ambiguous: bool,
 }
 
@@ -68,8 +69,9 @@ pub struct FilePart {
 }
 
 /// Says which headers of a request must reach the upstream unchanged, because the client's
-/// signature covers them, as in S3. `Host` is among them, so the caller must have checked that the
-/// client's `Host` cannot select another virtual host than the one that the client may use.
+/// signature covers them, as in S3. `Host` is among them, so the code that sets
+/// `UpstreamRequest::verbatim` must have checked that the client's `Host` cannot select another
+/// virtual host than the one that the client may use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub enum VerbatimHeaders {
     /// All headers but `Range`.
@@ -81,9 +83,9 @@ pub enum VerbatimHeaders {
 impl UpstreamRequest {
     /// Describes a request for an absolute URL, which forwards a client's `headers`.
     ///
-    /// Every client's headers pass through here. The agent writes an [`Auth`] as headers where it
-    /// stores one (see [`Self::headers_to_hash_or_seal`]), so a client's headers that imitate those
-    /// are dropped.
+    /// Every client's headers pass through here. To hash or seal an [`Auth`], the agent encodes it
+    /// as special headers (see [`Self::headers_to_hash_or_seal`]). A client could forge an `Auth`
+    /// by sending such headers, so they are dropped.
     #[must_use]
     pub fn new(url: Uri, mut headers: HeaderMap) -> Self {
         stored_form::remove_forged(&mut headers);
@@ -174,9 +176,10 @@ impl UpstreamRequest {
     }
 
     /// Replaces the credentials with those in `unsealed_headers`, which come from another request's
-    /// [`Self::headers_to_hash_or_seal`]. An agent must have sealed them in between, so that no
-    /// client can have forged them. The other request's certificate is not restored, because
-    /// whether a request may use a certificate depends on the connection that it arrives on.
+    /// [`Self::headers_to_hash_or_seal`]. The headers must have been sealed by an agent for as long
+    /// as a client had them, so that no client can have forged them. The other request's
+    /// certificate is not restored, because whether a request may use a certificate depends on the
+    /// connection that it arrives on.
     pub fn restore_credentials(&mut self, mut unsealed_headers: HeaderMap) {
         stored_form::take_certificate(&mut unsealed_headers);
         let delegation = stored_form::take_delegation(&mut unsealed_headers);
@@ -211,7 +214,8 @@ impl UpstreamRequest {
 
     /// Returns whether a redirect may lead from HTTPS to HTTP. It may if the request requires no
     /// particular version of a file. Such a request is for content that is verified by its digest,
-    /// or it is a file's access check, which has yet to learn the version.
+    /// or it is a file's *access check*. That check asks the upstream whether the client may read
+    /// the file, and only its response shows the version.
     pub(super) fn may_redirect_to_plain_http(&self) -> bool {
         self.version.is_none()
     }

@@ -33,8 +33,9 @@ const EXPIRY_MARGIN: Duration = Duration::from_secs(20);
 /// seconds.
 const SLOW_RESPONSE_DELAY: Duration = Duration::from_secs(10);
 
-/// A client's repeated request causes a probe only if it comes more than this long after the
-/// request that the upstream has not responded to.
+/// While the upstream does not respond to a request of the pull, the client may repeat its own
+/// request to this agent. That causes a probe only if the pull's request was sent more than this
+/// long before.
 const REPEAT_GAP_MIN: Duration = times::BACKOFF;
 
 /// A client of a pull.
@@ -43,7 +44,7 @@ pub(crate) struct PullClient {
     /// The client's URL and headers.
     pub(super) request: UpstreamRequest,
     /// An opaque hash of the URL and the user, which is sent to the home. When an upstream
-    /// rate-limits one member, the home pauses all members with the same key.
+    /// rate-limits one member, the home pauses the clients with the same key on all members.
     pub(super) pause_key: UpstreamKey,
     credential_hash: CredentialHash,
 }
@@ -274,8 +275,8 @@ impl PullClients {
         let mut probed = Vec::new();
         for queued in &mut self.queue {
             let is_due = if queued.client.has_same_url_and_credentials(waiting_client) {
-                // The home pauses this client while its request gets no response, so the probe does
-                // not wait for its `ready_at`.
+                // While this client's request gets no response, the home keeps pausing the client,
+                // which postpones its `ready_at`. The probe therefore ignores `ready_at`.
                 queued.asked_again_at > Some(sent_at + REPEAT_GAP_MIN)
             } else {
                 queued.ready_at <= now
@@ -355,8 +356,8 @@ impl PullClients {
             is_replaceable(request)
                 || expires_in.map_or(may_expire_any_time, |remaining| remaining < EXPIRY_MARGIN)
         };
-        // Once the upstream has rejected one client, the other clients' credentials are expected to
-        // expire soon too.
+        // A refusal suggests that a client's credentials have expired. The other clients'
+        // credentials are then expected to expire soon too.
         self.has_refusal
             || self.consecutive_slow_responses > 1
             || self

@@ -60,7 +60,8 @@ impl Uploader {
         let may_start = permit.may_start;
         let sent = tokio::select! {
             sent = self.send_pieces(peer, task, may_start, with_midstates, &mut stream) => sent,
-            // Dropping the stream notifies the peer.
+            // The node's loop has cancelled the upload. The peer notices because the stream is
+            // dropped.
             _ = permit.must_stop => return Ok(()),
         };
         let outcome = match sent {
@@ -106,7 +107,8 @@ impl Uploader {
                 Ok(read_piece) => read_piece,
                 Err(error) => {
                     tracing::debug!(%task, %error, "a piece could not be served");
-                    // A temporary read error must not make the home drop this node as a holder.
+                    // The peer reports a `NotHeld` to the home, which then drops this node as a
+                    // holder. A temporary read error must not cause that.
                     let reply = match error {
                         StoreError::Unreadable { .. } => PieceReply::Busy,
                         _ => PieceReply::NotHeld,

@@ -35,8 +35,9 @@ pub(crate) struct IssuedToken {
 
 /// The key has three elements: the registry, one hash over the token and the client's other
 /// credentials, and the name of a repository for which the token was requested. `None` stands for
-/// any other repository. The key has the repository because some token services issue the same
-/// token for all repositories.
+/// any other repository. Some token services issue the same token for all repositories. With the
+/// repository in the key, fetching that token for one repository does not replace its entry for
+/// another.
 type TokenKey = (Server, CredentialHash, Option<String>);
 
 /// The tokens, and whether the registry has accepted each.
@@ -92,10 +93,14 @@ impl IssuedTokens {
         let Some((token, was_accepted)) = for_this_repository.or(for_other_repository) else {
             return principal;
         };
+        // So far, `principal` has only what the request's headers show. For such a principal, this
+        // call returns false only if the token's own `exp` claim has passed.
+        let is_unexpired_by_own_claim = principal.refusal_applies_to_identity();
         Principal {
-            // In a repository for which the token was not requested, the token is an identity of
-            // its own. That holds even if its JWT payload says that it was issued to an anonymous
-            // client. The 0 is a Unix time of expiry, which gives its grants the shortest lifetime
+            // In a repository for which the token was not requested, the token does not stand for
+            // the credentials that have fetched it. It is an identity of its own, even if its JWT
+            // payload says that it was issued to an anonymous client. The 0 is the token's expiry
+            // as a Unix time. An expiry in the past gives the token's grants the shortest lifetime
             // (see `OutageGrants::record_grant`).
             identity: match for_this_repository {
                 Some(_) => token.identity,
@@ -104,8 +109,7 @@ impl IssuedTokens {
             proof: IdentityProof::TokenFetchedThroughAgent {
                 is_valid_for_repository: for_this_repository.is_some()
                     && now < token.expires_at
-                    // The following call returns false if the token's own `exp` claim has passed.
-                    && principal.refusal_applies_to_identity(),
+                    && is_unexpired_by_own_claim,
                 was_accepted,
                 requested_at: token.requested_at,
             },

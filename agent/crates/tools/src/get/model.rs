@@ -24,7 +24,7 @@ use tokio::time::{sleep, timeout};
 use url::Url;
 
 use super::check::ExpectedChecksum;
-use super::index::{self, FileCounts};
+use super::index::{FileCounts, print_summary};
 use super::output::OutputPath;
 use super::progress::{MultiFileProgress, ProgressReporter, TransferMeter};
 use super::request::{AttemptError, explain};
@@ -54,8 +54,8 @@ struct ApiClient<'a> {
 #[error("{message}")]
 struct ApiError {
     message: String,
-    /// Whether the hub was down or has limited the rate of requests, or its response could not be
-    /// read to the end.
+    /// Whether the failure counts as an outage of the hub. It does if the hub was down, if it has
+    /// limited the rate of requests, or if its response could not be read to the end.
     is_outage: bool,
     /// Set if the response is a 429 that says when its rate limit ends.
     time_until_reset: Option<Duration>,
@@ -118,7 +118,7 @@ pub(super) async fn run(
         folder_download.download_all(&mut context, &revision).await
     };
     let outcome = progress.draw_during(run_interruptibly(work, timeout)).await;
-    index::print_summary(&folder, outcome, &counts, display_mode)
+    print_summary(&folder, outcome, &counts, display_mode)
 }
 
 impl FolderDownload<'_> {

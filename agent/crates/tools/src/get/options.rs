@@ -306,8 +306,9 @@ impl SourceUrl {
         Self::from_model(model.clone(), &user_hub).map_err(anyhow::Error::msg)
     }
 
-    /// Returns whether this is a model whose hub URL has the path `/hf`, and the address of `agent`
-    /// or a loopback address. That path is the endpoint at which an agent mirrors its hub.
+    /// Returns whether this is a model whose hub URL is an agent's `/hf` endpoint, at which that
+    /// agent mirrors its hub. The URL must have that path, and its address must be either that of
+    /// `agent` or a loopback address.
     pub(super) fn is_model_at_agent_endpoint(&self, agent: &AgentChoice) -> bool {
         let agent = match agent {
             AgentChoice::At(address) => Some(address.as_str()),
@@ -480,13 +481,19 @@ mod tests {
             ["s3cret", "two"]
         );
         assert_eq!(headers[USER_AGENT], "me");
+    }
+
+    #[test]
+    fn invalid_headers_addresses_rates_and_timeouts_are_refused() {
         for wrong in [
             "-H Range:bytes=0-1",
             "-H x",
             "-H :x",
             "--agent 65001",
             "--agent h:0",
+            // The `b` of this rate may mean bits.
             "-s 20Mb",
+            // This timeout has no unit.
             "-e 5",
         ] {
             assert!(parse(&format!("http://h/f {wrong}")).is_err(), "{wrong}");

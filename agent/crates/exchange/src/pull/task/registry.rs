@@ -170,8 +170,8 @@ impl PullIo {
             return;
         };
         // A request whose signature covers its `Range` cannot be changed into a probe. Its client
-        // is still served, because the proxy forwards a request to the upstream if the swarm
-        // delivers no byte in time.
+        // is served even without probes, because the proxy forwards a request to the upstream if
+        // the swarm delivers no byte in time.
         if open.client.request.verbatim == Some(VerbatimHeaders::WithRange) {
             return;
         }
@@ -185,16 +185,16 @@ impl PullIo {
         }
         let sent_at = open.started_at;
         for client in self.clients.start_probes(&waiting_client, sent_at, now) {
-            let is_retry = client.has_same_url_and_credentials(&waiting_client);
+            let repeats_run = client.has_same_url_and_credentials(&waiting_client);
             self.spawn(move |pulls, handle| async move {
                 let upstream = &pulls.context.upstream;
                 let geometry = handle.blob.geometry();
                 let probe =
                     |range| upstream.fetch_without_slot(&client.request, range, geometry.length());
-                let error = if is_retry {
-                    // Only a quick response to the same range shows that the run hangs. A failure
-                    // or a delay proves nothing, because the upstream may be busy with the run that
-                    // is still open.
+                let error = if repeats_run {
+                    // This is the run's own client, so the probe repeats the run's range. Only a
+                    // quick response shows that the run hangs. A failure or a delay proves nothing,
+                    // because the upstream may be busy with the run that is still open.
                     let response = probe(bytes_of(pieces, geometry));
                     let response = tokio::time::timeout(times::TIMEOUT, response).await;
                     match response {
@@ -271,7 +271,8 @@ impl PullIo {
         self.status.last_error = cause;
         // An upstream that ignores the range is most likely a pull-through cache that lacks the
         // blob, and so serves it only whole. The client is not to blame, and the downloader can
-        // still request the whole blob.
+        // still request the whole blob. The pull of an excerpt does not do that, because its
+        // readers can continue with another form of the blob.
         let needs_whole_run = matches!(error_class, ErrorClass::IgnoresRanges)
             && pieces.count < self.pull_handle().blob.geometry().pieces()
             && !is_excerpt(&task);
@@ -328,8 +329,9 @@ impl PullIo {
                         .clients
                         .next_request_may_be_last(WallTime::now().into())
                 {
-                    // This flag asks for as long a lease as one request can fetch. It is encoded as
-                    // an empty run in the list of the pieces that the node lacks.
+                    // This flag asks the home for a lease of as many pieces as one request can
+                    // fetch. It is encoded as an empty run in the list of the pieces that the node
+                    // lacks.
                     Mark::Last.put(&mut request.lacking);
                 }
             }

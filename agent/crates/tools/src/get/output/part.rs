@@ -44,7 +44,8 @@ const STATE_FORMAT: u32 = 1;
 struct ResumeState {
     #[serde(default)]
     format: u32,
-    /// A hash of the URL, because the URL itself may contain a secret.
+    /// A hash of the resume key (see `PartialFile::open`). The key itself is a URL, which may
+    /// contain a secret.
     url: String,
     /// The upstream's validator: an entity tag or a modification date.
     version: String,
@@ -70,7 +71,7 @@ pub(super) struct PartialFile {
     path: PathBuf,
     state_path: PathBuf,
     file: File,
-    url_hash: String,
+    resume_key_hash: String,
     /// Whether dropping this value leaves the partial file and the state file alone, because the
     /// download can be resumed or is already at its target.
     keep_on_drop: bool,
@@ -78,9 +79,13 @@ pub(super) struct PartialFile {
 
 impl PartialFile {
     /// Locks the partial file in the first free slot of `target`. Returns it with the point from
-    /// which a download of `url` can resume.
-    pub(super) fn open(target: &OutputPath, url: &str) -> Result<(Self, ResumePoint), OutputError> {
-        let url_hash = blake3::hash(url.as_bytes()).to_hex().to_string();
+    /// which a download with this `resume_key` can resume. That key is the URL without the query
+    /// parameters that `--filter` names, followed by the value of `--identifier`.
+    pub(super) fn open(
+        target: &OutputPath,
+        resume_key: &str,
+    ) -> Result<(Self, ResumePoint), OutputError> {
+        let resume_key_hash = blake3::hash(resume_key.as_bytes()).to_hex().to_string();
         for slot in 1..=SLOTS_MAX {
             let path = sibling_path(target.path(), slot, "part");
             let state_path = sibling_path(target.path(), slot, "state");
@@ -93,7 +98,7 @@ impl PartialFile {
                 open_and_lock(&path).map_err(|source| OutputError::write_failed(&path, source));
             if let Some(file) = locked? {
                 let resume_point =
-                    read_resume_point(&file, &state_path, &url_hash).unwrap_or_default();
+                    read_resume_point(&file, &state_path, &resume_key_hash).unwrap_or_default();
                 // Keep an earlier invocation's data until a response arrives.
                 let keep_on_drop = file.metadata().is_ok_and(|metadata| metadata.len() > 0);
                 return Ok((
@@ -102,7 +107,7 @@ impl PartialFile {
                         path,
                         state_path,
                         file,
-                        url_hash,
+                        resume_key_hash,
                         keep_on_drop,
                     },
                     resume_point,
@@ -126,6 +131,7 @@ impl PartialFile {
         version: Option<&FileVersion>,
         length: Option<u64>,
     ) -> Result<(), OutputError> {
+        // The old state is removed, then the file is emptied, and then the new state is written.
         // This order never pairs old bytes with a new state or the reverse, even after a crash.
         self.keep_on_drop = false;
         self.remove_state()
@@ -138,7 +144,7 @@ impl PartialFile {
         };
         let state = ResumeState {
             format: STATE_FORMAT,
-            url: self.url_hash.clone(),
+            url: self.resume_key_hash.clone(),
             version: version.to_owned(),
             length,
             boot: boot_id(),
@@ -187,7 +193,8 @@ impl PartialFile {
 
     pub(super) fn write(&mut self, bytes: &[u8]) -> Result<(), OutputError> {
         self.file.write_all(bytes).map_err(|error| {
-            // Delete the partial file, because a full disk affects other programs too.
+            // The disk may be full, which affects other programs too. So the partial file is
+            // deleted, even if the download could be resumed from it.
             self.keep_on_drop = false;
             self.write_error(error)
         })
@@ -274,15 +281,15 @@ fn remove_abandoned(target: &Path) {
     }
 }
 
-/// Returns the path of one of a slot's files, next to the target. `what` is `part` for the partial
+/// Returns the path of one of a slot's files, next to the target. `kind` is `part` for the partial
 /// file, and `state` for the state file.
-fn sibling_path(target: &Path, slot: usize, what: &str) -> PathBuf {
+fn sibling_path(target: &Path, slot: usize, kind: &str) -> PathBuf {
     let number = if slot == 1 {
         String::new()
     } else {
         format!(".{slot}")
     };
-    let suffix = format!("{number}.darter-{what}");
+    let suffix = format!("{number}.darter-{kind}");
     let mut name = target.file_name().unwrap_or_default().to_owned();
     if name.len() + suffix.len() > NAME_BYTES_MAX {
         name = blake3::hash(name.as_encoded_bytes())
@@ -328,8 +335,12 @@ fn is_same_file(file: &File, path: &Path) -> io::Result<bool> {
 }
 
 /// Returns the resume point of `partial_file`, if the state file at `path` shows that it is a
-/// resumable download of the URL with this hash.
-fn read_resume_point(partial_file: &File, path: &Path, url_hash: &str) -> Option<ResumePoint> {
+/// resumable download whose resume key has this hash.
+fn read_resume_point(
+    partial_file: &File,
+    path: &Path,
+    resume_key_hash: &str,
+) -> Option<ResumePoint> {
     let mut text = Vec::new();
     let ExistingFile::Own(state) = own::open_existing(path, OFlags::RDONLY).ok()? else {
         return None;
@@ -346,7 +357,7 @@ fn read_resume_point(partial_file: &File, path: &Path, url_hash: &str) -> Option
     let is_same_boot = !state.boot.is_empty() && state.boot == boot_id();
     let has_valid_length =
         written_bytes > 0 && state.length.is_none_or(|length| written_bytes <= length);
-    if state.url != url_hash || !is_same_boot || !has_valid_length {
+    if state.url != resume_key_hash || !is_same_boot || !has_valid_length {
         return None;
     }
     let value = HeaderValue::try_from(state.version).ok()?;
