@@ -64,11 +64,7 @@ impl AdminArgs {
             .send_with_token(Method::GET, path, &Value::Null)
             .await?;
         if status == StatusCode::FORBIDDEN {
-            bail!(
-                "the agent at {} refused the request: {}",
-                self.admin,
-                sanitized(String::from_utf8_lossy(&response).trim())
-            );
+            return Err(self.refusal(&response));
         }
         if status == StatusCode::NOT_FOUND {
             return Ok(None);
@@ -77,6 +73,15 @@ impl AdminArgs {
             bail!("{path} returned {status}; the agent may be an older version");
         }
         self.parse_json(&response).map(Some)
+    }
+
+    /// Returns the error for a 403, whose body is the agent's reason as plain text.
+    fn refusal(&self, response: &[u8]) -> anyhow::Error {
+        anyhow!(
+            "the agent at {} refused the request: {}",
+            self.admin,
+            sanitized(String::from_utf8_lossy(response).trim())
+        )
     }
 
     fn parse_json(&self, response: &[u8]) -> anyhow::Result<Value> {
@@ -98,10 +103,10 @@ impl AdminArgs {
         body: &Value,
     ) -> anyhow::Result<(StatusCode, Value)> {
         let (status, response) = self.send_with_token(method, path, body).await?;
-        let response = if status == StatusCode::NOT_FOUND {
-            serde_json::from_slice(&response).unwrap_or_default()
-        } else {
-            self.parse_json(&response)?
+        let response = match (self.parse_json(&response), status) {
+            (Err(_), StatusCode::NOT_FOUND) => Value::Null,
+            (Err(_), StatusCode::FORBIDDEN) => return Err(self.refusal(&response)),
+            (parsed, _) => parsed?,
         };
         Ok((status, response))
     }
@@ -219,5 +224,27 @@ impl AdminArgs {
             .await
             .map_err(|error| anyhow::anyhow!(error))?;
         Ok(Response::from_parts(head, body.to_bytes()))
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use darter_testing::{ScriptedReply, ScriptedServer, reply};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_refusal_shows_the_agents_reason() {
+        let reason = "remote clients need a token";
+        let agent =
+            ScriptedServer::start(|_| ScriptedReply::Say(reply(403, &[], reason.as_bytes()))).await;
+        let args = AdminArgs {
+            admin: agent.address,
+            token_file: None,
+        };
+        let sent = args.request_json(Method::POST, "/", &Value::Null).await;
+        let error = sent.unwrap_err().to_string();
+        assert!(error.ends_with(reason), "{error}");
     }
 }
