@@ -46,5 +46,5 @@ pub(crate) use self::members::MemberView;
 pub(crate) use self::missed::MissView;
 pub(crate) use self::outages::{DownUpstreamView, OutagesView};
 pub use self::runtime::RuntimeProblems;
-pub use self::state::{AdminState, OpenPagePermits, Readiness};
+pub use self::state::{AdminState, Readiness, WebPageViewerPermits};
 pub(crate) use self::tasks::TaskView;

@@ -63,7 +63,7 @@ struct Listener {
 struct FuzzView(Duration);
 
 impl NodeView for FuzzView {
-    fn members(&self) -> usize {
+    fn member_count(&self) -> usize {
         3
     }
 
@@ -75,7 +75,7 @@ impl NodeView for FuzzView {
         vec![peer(1), peer(2), peer(0)]
     }
 
-    fn received(&self, node: NodeId) -> u64 {
+    fn packets_received_from(&self, node: NodeId) -> u64 {
         u64::from(node == peer(1)) * self.0.as_millis() as u64
     }
 
@@ -285,7 +285,7 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
         Call::AskTag {
             tag,
             accepts: AcceptHash::new(["c/d"]),
-            fresh: lapse,
+            max_age: lapse,
         },
         Call::TellTag {
             tag,

@@ -140,14 +140,14 @@ impl Home {
             Call::ExchangeHomeState(update) => {
                 Ok(Reply::HomeState(self.exchange_updates(from, update, now)))
             }
-            // `accepts` is a hash of the media types that the client accepts, and `fresh` is the
+            // `accepts` is a hash of the media types that the client accepts, and `max_age` is the
             // maximum age of a cached result.
             Call::AskTag {
                 tag,
                 accepts,
-                fresh,
+                max_age,
             } => Ok(Reply::Tag(
-                self.tags.look_up(from, tag, accepts, fresh, now),
+                self.tags.look_up(from, tag, accepts, max_age, now),
             )),
             Call::TellTag { tag, update } => {
                 self.tags.apply_update(from, tag, update, now);

@@ -71,10 +71,10 @@ pub mod rendezvous;
 pub mod retry;
 mod run_length;
 pub mod scatter;
-#[cfg(test)]
-mod series;
 pub mod tags;
 pub mod task;
+#[cfg(test)]
+mod test_effort;
 pub mod times;
 pub mod tuning;
 pub mod upload;

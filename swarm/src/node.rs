@@ -181,7 +181,7 @@ impl Node {
 
     /// Handles a change in the set of members.
     pub fn handle_membership_change(&mut self, view: &dyn NodeView, now: Instant) {
-        self.home().set_cluster_size(view.members());
+        self.home().set_cluster_size(view.member_count());
         self.home.searches.handle_membership_change(now);
         let has_several_zones = self.home().has_several_zones();
         for active in &mut self.pulls {

@@ -153,7 +153,7 @@ pub enum TagAnswer {
     /// The tag is cached.
     Resolved {
         /// The manifest that the tag resolves to.
-        meaning: ResolvedTag,
+        manifest: ResolvedTag,
         /// The time since the registry was asked.
         age: Duration,
     },
@@ -174,7 +174,7 @@ pub enum TagUpdate {
         /// The media types of the request.
         accepts: AcceptHash,
         /// The manifest that the tag resolves to.
-        meaning: ResolvedTag,
+        manifest: ResolvedTag,
         /// The time since the registry was asked.
         age: Duration,
     },
@@ -258,12 +258,12 @@ impl TagCache {
             .get_or_insert_with(tag, TagEntry::new)
             .variants
             .get_or_insert_with(accepts, TagVariant::default);
-        if let Some((meaning, age)) = variant
+        if let Some((manifest, age)) = variant
             .cached
             .as_ref()
             .and_then(|cached| cached.if_fresh(max_age, now))
         {
-            return TagAnswer::Resolved { meaning, age };
+            return TagAnswer::Resolved { manifest, age };
         }
         let is_recent = |at: Instant| now.saturating_duration_since(at) < times::GONE;
         if variant.failed_at.is_some_and(is_recent) {
@@ -315,10 +315,12 @@ impl TagCache {
         match update {
             TagUpdate::Resolved {
                 accepts,
-                meaning,
+                manifest,
                 age,
             } => {
-                if age >= TAG_TTL_MAX || meaning.length == 0 || meaning.length > MANIFEST_LENGTH_MAX
+                if age >= TAG_TTL_MAX
+                    || manifest.length == 0
+                    || manifest.length > MANIFEST_LENGTH_MAX
                 {
                     return;
                 }
@@ -336,7 +338,7 @@ impl TagCache {
                     .is_none_or(|cached| age < cached.age(now));
                 if is_newer_than_cached && !predates_invalidation {
                     variant.cached = Some(CachedManifest {
-                        resolved: meaning,
+                        resolved: manifest,
                         reported_at: now,
                         age,
                     });

@@ -311,7 +311,7 @@ pub enum Call {
         /// A hash of the media types that the caller's client accepts.
         accepts: AcceptHash,
         /// A result must be younger than this.
-        fresh: Duration,
+        max_age: Duration,
     },
     /// Tells one of a tag's homes what the tag resolves to, that its lookup has failed, or that the
     /// home must forget it.
@@ -479,7 +479,7 @@ mod tests {
         let ask = encode(Call::AskTag {
             tag,
             accepts,
-            fresh: Duration::new(5, 7),
+            max_age: Duration::new(5, 7),
         });
         assert_eq!(
             ask,

@@ -111,7 +111,7 @@ pub struct AdminState {
     /// Decides who may use the admin port.
     pub access: AdminAccess,
     /// The slots for open web pages. Each page takes one for its *feed*, the stream of its updates.
-    pub open_page_permits: OpenPagePermits,
+    pub web_page_viewer_permits: WebPageViewerPermits,
     /// Cancelled when the agent stops accepting clients, because it is stopping or being replaced.
     pub stop_clients: CancellationToken,
     /// The name of the cluster.
@@ -133,16 +133,16 @@ pub struct AdminState {
 
 /// The `PAGES_MAX` slots for browsers that have the agent's web page open.
 #[derive(Debug)]
-pub struct OpenPagePermits(Arc<Semaphore>);
+pub struct WebPageViewerPermits(Arc<Semaphore>);
 
-impl OpenPagePermits {
+impl WebPageViewerPermits {
     /// Takes a slot, or returns `None` if all are in use.
     pub(super) fn try_acquire(&self) -> Option<OwnedSemaphorePermit> {
         self.0.clone().try_acquire_owned().ok()
     }
 }
 
-impl Default for OpenPagePermits {
+impl Default for WebPageViewerPermits {
     fn default() -> Self {
         Self(Arc::new(Semaphore::new(PAGES_MAX)))
     }

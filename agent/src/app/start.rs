@@ -41,7 +41,7 @@ use super::running::{
     UPLOAD_DRAIN,
 };
 use super::{epoch, housekeeping, known_members, seed, taint, wiring, zone};
-use crate::admin::{AdminState, History, OpenPagePermits, Readiness, RuntimeProblems};
+use crate::admin::{AdminState, History, Readiness, RuntimeProblems, WebPageViewerPermits};
 use crate::hold::{self, HoldStatus};
 use crate::preheat::{PreheatContext, Preheats};
 use crate::rollout::{make_room, rollback};
@@ -474,7 +474,7 @@ impl Backend {
             certificates: crate::admin::Certificates::new(config, &self.metrics),
             access: wiring::admin_access(config),
             // These limit the number of browsers that have the agent's web page open.
-            open_page_permits: OpenPagePermits::default(),
+            web_page_viewer_permits: WebPageViewerPermits::default(),
             stop_clients: stop_clients.clone(),
             cluster: config.node.cluster.clone(),
             proxy_address: config.proxy.listen,

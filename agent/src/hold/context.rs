@@ -72,9 +72,9 @@ impl HoldError {
 
 impl RateLimited for HoldError {
     /// Returns the time until a rate limit ends, if this is a 429 that states that time.
-    fn reset(&self) -> Option<Duration> {
+    fn time_until_reset(&self) -> Option<Duration> {
         match self {
-            Self::Fetch(error) => error.reset(),
+            Self::Fetch(error) => error.time_until_reset(),
             _ => None,
         }
     }

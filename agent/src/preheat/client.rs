@@ -513,7 +513,7 @@ pub(super) async fn status_error(url: &Uri, response: Response<ResponseBody>) ->
     FetchError::Status {
         path: redact(url),
         status,
-        excerpt: explanation.unwrap_or_else(|| error_summary(&text.unwrap_or_default())),
-        reset: time_until_reset,
+        error_text: explanation.unwrap_or_else(|| error_summary(&text.unwrap_or_default())),
+        time_until_reset,
     }
 }

@@ -17,14 +17,14 @@ const SUMMARY_CHARS_MAX: usize = 200;
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum FetchError {
     /// The response has an error status.
-    #[error("{path} returned {status}{}{excerpt}", if excerpt.is_empty() { "" } else { ": " })]
+    #[error("{path} returned {status}{}{error_text}", if error_text.is_empty() { "" } else { ": " })]
     Status {
         path: String,
         status: StatusCode,
-        /// The start of the upstream's error text. It is unrelated to the excerpt of a blob.
-        excerpt: String,
+        /// The start of the upstream's error text.
+        error_text: String,
         /// The time until the upstream's rate limit ends, if the response says so.
-        reset: Option<Duration>,
+        time_until_reset: Option<Duration>,
     },
     /// The response ended early.
     #[error("{path} broke off")]
@@ -106,9 +106,11 @@ impl FetchError {
 }
 
 impl RateLimited for FetchError {
-    fn reset(&self) -> Option<Duration> {
+    fn time_until_reset(&self) -> Option<Duration> {
         match self {
-            Self::Status { reset, .. } => *reset,
+            Self::Status {
+                time_until_reset, ..
+            } => *time_until_reset,
             _ => None,
         }
     }

@@ -123,7 +123,7 @@ impl<'a> HubModel<'a> {
         let FetchError::Status {
             path,
             status,
-            excerpt: body_text,
+            error_text: body_text,
             ..
         } = &mut error
         else {

@@ -36,7 +36,7 @@ impl SimWorld {
 }
 
 impl NodeView for SimView<'_> {
-    fn members(&self) -> usize {
+    fn member_count(&self) -> usize {
         self.world.nodes.len() - self.this.gone.len()
     }
 
@@ -50,7 +50,7 @@ impl NodeView for SimView<'_> {
     }
 
     /// A node that shows life sends a packet every nanosecond.
-    fn received(&self, node: NodeId) -> u64 {
+    fn packets_received_from(&self, node: NodeId) -> u64 {
         let other = &self.world.nodes[plan::number(node) as usize];
         other.still_since.unwrap_or(self.world.now)
     }

@@ -237,7 +237,7 @@ fn ten_percent_loss_causes_no_false_deaths() {
 fn a_cold_start_at_ten_percent_loss_takes_seconds() {
     // Without view comparisons, 100 members take up to half a minute, and 300 more than a minute.
     let cases = [(20, 21), (100, 22), (100, 23), (100, 24), (300, 25)];
-    let played = if crate::series::is_long_run() {
+    let played = if crate::test_effort::is_long_run() {
         cases.len()
     } else {
         2

@@ -129,7 +129,7 @@ impl Node {
             home.swarm(&task)
                 .is_some_and(|swarm| swarm.has_all_pieces_for(from, now))
         };
-        if view.members() < 2 || !searches.may_begin(&task, now) || can_members_supply() {
+        if view.member_count() < 2 || !searches.may_begin(&task, now) || can_members_supply() {
             return;
         }
         searches.begin(task, geometry, now);
@@ -242,7 +242,7 @@ impl Node {
         let watched = home.members_to_watch(now);
         let watches_members = !watched.is_empty();
         home.handle_pulse(
-            packet_counts.poll_active_members(watched, |node| view.received(node)),
+            packet_counts.poll_active_members(watched, |node| view.packets_received_from(node)),
             now,
         );
         self.send_updates(view, now);

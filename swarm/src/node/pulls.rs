@@ -303,7 +303,7 @@ impl Node {
             // is the pull's home. It always counts as alive, however long its calls are queued.
             let select_alive = |awaited: Vec<NodeId>| {
                 let this_node = awaited.contains(&self.id).then_some(self.id);
-                let packets_from = |node| view.received(node);
+                let packets_from = |node| view.packets_received_from(node);
                 let alive_peers = packet_counts.poll_active_members(awaited, packets_from);
                 alive_peers.into_iter().chain(this_node)
             };

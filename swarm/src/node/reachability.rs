@@ -46,7 +46,7 @@ impl Reachability {
     ) -> Vec<NodeId> {
         // `is_silent` compares packet counts: a member that has not answered a call, but has sent a
         // packet since, may be slow rather than dead.
-        let packets_received_from = |node: NodeId| view.received(node);
+        let packets_received_from = |node: NodeId| view.packets_received_from(node);
         let responds = |node: &NodeId| !self.silent.is_silent(*node, packets_received_from, now);
         rendezvous::homes(me, view.ranked(task).into_iter().filter(responds))
     }

@@ -32,7 +32,7 @@ impl Node {
         if let Some(request) = self.requests.get_mut(&number) {
             // `received` counts the packets from the recipient so far. A higher count later shows
             // that the recipient is alive.
-            request.packets_at_send = view.received(request.to);
+            request.packets_at_send = view.packets_received_from(request.to);
             request.packets_at_last_check = request.packets_at_send;
         }
     }
@@ -77,7 +77,7 @@ impl Node {
     pub fn handle_abandoned(&mut self, number: RequestNumber, view: &dyn NodeView, now: Instant) {
         if let Some(request) = self.requests.remove(&number)
             && now >= request.sent_at + times::SILENCE
-            && view.received(request.to) == request.packets_at_send
+            && view.packets_received_from(request.to) == request.packets_at_send
         {
             self.record_home_failed(request.to, request.packets_at_send, view, now);
         }
@@ -128,7 +128,7 @@ impl Node {
             if now < request.next_check_at {
                 continue;
             }
-            let packets = view.received(request.to);
+            let packets = view.packets_received_from(request.to);
             let is_silent = packets == request.packets_at_last_check;
             request.next_check_at = now + times::GONE;
             request.packets_at_last_check = packets;
@@ -233,7 +233,7 @@ impl Node {
         now: Instant,
     ) {
         if member != self.id && view.is_member(member) && !self.detect_own_stall(now) {
-            let peer_count = view.members().saturating_sub(1);
+            let peer_count = view.member_count().saturating_sub(1);
             self.reachability
                 .isolation
                 .record_failure(member, peer_count, now);
@@ -255,7 +255,7 @@ impl Node {
             // early. If packets have arrived and it still has not answered, further ones prove
             // nothing.
             let unchanged_packet_count =
-                (view.received(member) == packets_at_send).then_some(packets_at_send);
+                (view.packets_received_from(member) == packets_at_send).then_some(packets_at_send);
             self.reachability
                 .silent
                 .record_silence(member, unchanged_packet_count, now);

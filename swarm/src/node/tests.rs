@@ -47,7 +47,7 @@ struct FixedView {
 }
 
 impl NodeView for FixedView {
-    fn members(&self) -> usize {
+    fn member_count(&self) -> usize {
         usize::from(self.others) + 1
     }
 
@@ -59,7 +59,7 @@ impl NodeView for FixedView {
         (1..=self.others).chain([0]).map(member).collect()
     }
 
-    fn received(&self, _: NodeId) -> u64 {
+    fn packets_received_from(&self, _: NodeId) -> u64 {
         self.packets
     }
 

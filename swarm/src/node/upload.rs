@@ -67,7 +67,7 @@ enum TurnPhase {
 impl UploadTurn {
     /// Whether no packet has arrived from the peer for [`times::SILENCE`].
     fn is_silent(&mut self, view: &dyn NodeView, now: Instant) -> bool {
-        let packet_count = view.received(self.to);
+        let packet_count = view.packets_received_from(self.to);
         if packet_count != self.packet_count {
             self.packet_count = packet_count;
             self.last_seen = now;
@@ -316,7 +316,7 @@ impl Node {
             };
             let to = turn.to;
             let task = turn.task;
-            turn.packet_count = view.received(to);
+            turn.packet_count = view.packets_received_from(to);
             turn.last_seen = now;
             if let Some(pieces) = turn.chosen_pieces {
                 turn.phase = TurnPhase::Serving;

@@ -6,7 +6,7 @@ use darter_tracker::{Bitmap, Geometry, NodeId, TaskId};
 /// A node's view of its cluster and its cache. No method waits or decides anything.
 pub trait NodeView {
     /// The number of live members, including this node.
-    fn members(&self) -> usize;
+    fn member_count(&self) -> usize;
 
     /// Whether `node` is this node or a live member.
     fn is_member(&self, node: NodeId) -> bool;
@@ -19,7 +19,7 @@ pub trait NodeView {
 
     /// The number of packets received from `node`, including the transport's acknowledgements.
     /// While it rises, that member's process is alive.
-    fn received(&self, node: NodeId) -> u64;
+    fn packets_received_from(&self, node: NodeId) -> u64;
 
     /// The cache's copy of `task`, complete or not, if its pieces can be served.
     fn stored(&self, task: &TaskId) -> Option<StoredBlob>;

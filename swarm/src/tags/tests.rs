@@ -20,7 +20,7 @@ fn accepts(number: u8) -> AcceptHash {
     AcceptHash::new([number.to_string().as_str()])
 }
 
-fn meaning(byte: u8) -> ResolvedTag {
+fn manifest(byte: u8) -> ResolvedTag {
     ResolvedTag {
         digest: Digest::Sha256([byte; 32]),
         media_type: ManifestType::OciImage,
@@ -31,7 +31,7 @@ fn meaning(byte: u8) -> ResolvedTag {
 fn means(byte: u8, age: Duration) -> TagUpdate {
     TagUpdate::Resolved {
         accepts: accepts(0),
-        meaning: meaning(byte),
+        manifest: manifest(byte),
         age,
     }
 }
@@ -74,7 +74,7 @@ fn one_lookup_serves_all_until_it_expires() {
     assert_eq!(
         home.ask(2),
         TagAnswer::Resolved {
-            meaning: meaning(7),
+            manifest: manifest(7),
             age: SECOND
         }
     );
@@ -93,7 +93,7 @@ fn one_lookup_serves_all_until_it_expires() {
     assert_eq!(
         answer,
         TagAnswer::Resolved {
-            meaning: meaning(7),
+            manifest: manifest(7),
             age: MINUTE
         }
     );
@@ -184,7 +184,7 @@ fn the_newer_result_wins() {
     assert_eq!(
         home.ask(3),
         TagAnswer::Resolved {
-            meaning: meaning(1),
+            manifest: manifest(1),
             age: SECOND * 10
         }
     );
@@ -193,7 +193,7 @@ fn the_newer_result_wins() {
     assert_eq!(
         home.ask(3),
         TagAnswer::Resolved {
-            meaning: meaning(2),
+            manifest: manifest(2),
             age: SECOND * 10
         }
     );
@@ -215,7 +215,7 @@ fn a_result_from_before_a_push_is_ignored() {
     assert_eq!(
         home.ask(3),
         TagAnswer::Resolved {
-            meaning: meaning(2),
+            manifest: manifest(2),
             age: SECOND / 2
         }
     );
@@ -228,18 +228,18 @@ fn a_push_invalidates_all_variants_of_its_tag_only() {
     for (of, kind) in [(1, 0), (1, 1), (2, 0)] {
         let update = TagUpdate::Resolved {
             accepts: accepts(kind),
-            meaning: meaning(kind),
+            manifest: manifest(kind),
             age: SECOND,
         };
         tags.apply_update(node(1), tag(of), update, now);
     }
     let held = |tags: &TagCache, of, kind| tags.resolved(tag(of), accepts(kind), MINUTE, now);
-    assert_eq!(held(&tags, 1, 0), Some((meaning(0), SECOND)));
-    assert_eq!(held(&tags, 1, 1), Some((meaning(1), SECOND)));
+    assert_eq!(held(&tags, 1, 0), Some((manifest(0), SECOND)));
+    assert_eq!(held(&tags, 1, 1), Some((manifest(1), SECOND)));
     assert_eq!(held(&tags, 1, 2), None, "another kind of asker");
     tags.apply_update(node(2), tag(1), TagUpdate::Forget, now);
     assert_eq!([held(&tags, 1, 0), held(&tags, 1, 1)], [None; 2]);
-    assert_eq!(held(&tags, 2, 0), Some((meaning(0), SECOND)));
+    assert_eq!(held(&tags, 2, 0), Some((manifest(0), SECOND)));
 }
 
 #[test]
@@ -248,15 +248,15 @@ fn invalid_results_are_not_cached() {
     home.tell(1, means(1, TAG_TTL_MAX));
     home.tell(1, means(1, Duration::MAX));
     for length in [0, MANIFEST_LENGTH_MAX + 1, u64::MAX] {
-        let meaning = ResolvedTag {
+        let manifest = ResolvedTag {
             length,
-            ..meaning(1)
+            ..manifest(1)
         };
         home.tell(
             1,
             TagUpdate::Resolved {
                 accepts: accepts(0),
-                meaning,
+                manifest,
                 age: Duration::ZERO,
             },
         );
@@ -319,7 +319,7 @@ enum TagOperation {
         from: u8,
         tag: u32,
         kind: u8,
-        fresh: u64,
+        max_age: u64,
     },
     Resolved {
         from: u8,
@@ -347,11 +347,11 @@ fn step() -> impl Strategy<Value = TagOperation> {
     let kind = 0..3u8;
     let of = (from, tag, kind);
     prop_oneof![
-        (of.clone(), 0..30u64).prop_map(|((from, tag, kind), fresh)| TagOperation::Ask {
+        (of.clone(), 0..30u64).prop_map(|((from, tag, kind), max_age)| TagOperation::Ask {
             from,
             tag,
             kind,
-            fresh
+            max_age
         }),
         (of.clone(), 0..=u8::MAX, 0..30u64).prop_map(|((from, tag, kind), digest, age)| {
             TagOperation::Resolved {
@@ -369,7 +369,7 @@ fn step() -> impl Strategy<Value = TagOperation> {
 }
 
 proptest! {
-    /// For any sequence of steps, a result was reported for this tag and variant, is fresh enough,
+    /// For any sequence of steps, a result was reported for this tag and variant, is max_age enough,
     /// and does not predate the last push. Only one member at a time is sent to the registry,
     /// unless one has just failed.
     #[test]
@@ -403,22 +403,22 @@ let start = Instant::now();
                 TagOperation::Resolved { from, tag: of, kind, digest, age } => {
                     let age = Duration::from_secs(age);
                     let update =
-                        TagUpdate::Resolved { accepts: accepts(kind), meaning: meaning(digest), age };
+                        TagUpdate::Resolved { accepts: accepts(kind), manifest: manifest(digest), age };
                     tags.apply_update(node(from), tag(of), update, now);
                     told.push((of, kind, digest, age, now));
                     asking.remove(&(of, kind));
                 }
-                TagOperation::Ask { from, tag: of, kind, fresh } => {
-                    let fresh = Duration::from_secs(fresh);
-                    match tags.look_up(node(from), tag(of), accepts(kind), fresh, now) {
-                        TagAnswer::Resolved { meaning: resolved, age } => {
-                            prop_assert!(age < fresh);
+                TagOperation::Ask { from, tag: of, kind, max_age } => {
+                    let max_age = Duration::from_secs(max_age);
+                    match tags.look_up(node(from), tag(of), accepts(kind), max_age, now) {
+                        TagAnswer::Resolved { manifest: resolved, age } => {
+                            prop_assert!(age < max_age);
                             let is_it = |
                                 (tag, k, digest, then, at): &(u32, u8, u8, Duration, Instant)
                             | {
                                 *tag == of
                                     && *k == kind
-                                    && meaning(*digest) == resolved
+                                    && manifest(*digest) == resolved
                                     && *then + (now - *at) == age
                             };
                             prop_assert!(told.iter().any(is_it));

@@ -17,7 +17,7 @@ mod warm;
 use net::{Net, UPSTREAM_PIECE_TIME};
 
 use super::*;
-use crate::series::random_seeds;
+use crate::test_effort::random_seeds;
 use darter_tracker::ServiceDownRequest;
 use rand::RngExt as _;
 use std::collections::BTreeSet;

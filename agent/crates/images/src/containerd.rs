@@ -64,8 +64,8 @@ fn to_runtime_image(namespace: &str, image: ImageMessage) -> Option<RuntimeImage
     Some(RuntimeImage {
         namespace: namespace.to_owned(),
         name: image.name.parse().ok()?,
-        created_at: image.created_at?.to_system_time()?,
-        updated_at: image.updated_at?.to_system_time()?,
+        created_at: image.created_at?.into_system_time()?,
+        updated_at: image.updated_at?.into_system_time()?,
         root: ImageContent {
             digest: target.digest.parse().ok()?,
             length: target.size,

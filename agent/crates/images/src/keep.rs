@@ -10,11 +10,11 @@
 //! its *ledger*, which is the saved list of its orders (`ledger`). This needs no coordinator, and a
 //! copy is dropped only after its replacement is complete.
 //!
-//! The module `offered` remembers which orders from rules this node has already sent.
+//! The module `sent_orders` remembers which orders from rules this node has already sent.
 
 mod ledger;
-mod offered;
 mod placement;
+mod sent_orders;
 
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
@@ -36,7 +36,7 @@ use crate::members::{KeepReply, request_keep};
 use crate::recorded;
 pub(crate) use ledger::is_attachment_name;
 use ledger::{KeepLedger, attachment_name};
-use offered::SentKeepOrders;
+use sent_orders::SentKeepOrders;
 
 /// How often a node checks for new images and membership changes.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);

@@ -174,7 +174,7 @@ async fn from_swarm(
         let blobs = services.blobs.clone();
         // The guard's `any_version_name` is common to all versions of the file.
         // `risks_version_change` says whether, after the error that ends this response, the rest of
-        // the file could be of another version. If so, `found_wrong` records the response's
+        // the file could be of another version. If so, `report_wrong_bytes` records the response's
         // position under that name. `check_resumption` then keeps clients from resuming the
         // download with another version.
         let report_error = move |error: &BoxError, sent_bytes| {
@@ -182,7 +182,7 @@ async fn from_swarm(
             authorizer.file_checks.forget(&upstream_request);
             let evidence = Evidence::wrong_bytes_sent_up_to(last_range_start + sent_bytes);
             let may_mix_versions = error.downcast_ref().is_some_and(risks_version_change);
-            may_mix_versions.then(|| blobs.clone().found_wrong(any_version_name, evidence))
+            may_mix_versions.then(|| blobs.clone().report_wrong_bytes(any_version_name, evidence))
         };
         response = response.map(|body| body::reporting_errors(body, report_error));
     }
@@ -423,7 +423,7 @@ async fn verify_response(
         let blobs = services.blobs.clone();
         whole_body = body::reporting_errors(whole_body, move |error, sent_bytes| {
             let evidence = Evidence::wrong_bytes_sent_up_to(sent_bytes);
-            is_digest_mismatch(error).then(|| blobs.clone().found_wrong(name, evidence))
+            is_digest_mismatch(error).then(|| blobs.clone().report_wrong_bytes(name, evidence))
         });
     }
     Ok(Response::from_parts(head, whole_body))

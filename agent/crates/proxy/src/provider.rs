@@ -53,7 +53,7 @@ pub trait BlobProvider: Send + Sync {
 
     /// Reports that a task's bytes were wrong, so that all members discard them and clients do not
     /// resume after them. See [`pull::report_wrong_bytes`].
-    async fn found_wrong(self: Arc<Self>, task: TaskId, evidence: Evidence);
+    async fn report_wrong_bytes(self: Arc<Self>, task: TaskId, evidence: Evidence);
 
     /// Chooses between a file's ID, `task`, and `earlier`, the ID that earlier releases of darter
     /// give the same file. See [`Pulls::choose_task_id`].
@@ -108,7 +108,7 @@ impl BlobProvider for Pulls {
         pull::check_resumption(self, task, length, intent, range).await
     }
 
-    async fn found_wrong(self: Arc<Self>, task: TaskId, evidence: Evidence) {
+    async fn report_wrong_bytes(self: Arc<Self>, task: TaskId, evidence: Evidence) {
         pull::report_wrong_bytes(&self, task, evidence).await
     }
 

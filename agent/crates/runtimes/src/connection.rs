@@ -120,7 +120,7 @@ pub(super) async fn test(setup: &RuntimeSetup<'_>, plan: &RuntimePlan) -> Connec
                     registries,
                     // If the runtime asks another host first, the agent still gets the requests
                     // that fail there. So a request proves nothing, and only a new test does.
-                    proof: if asks_other_host_first {
+                    evidence: if asks_other_host_first {
                         ConnectionEvidence::Test
                     } else {
                         evidence.clone()

@@ -57,7 +57,8 @@ pub enum Condition {
         registries: Vec<String>,
         /// What shows that a registry is connected.
         #[serde(default)]
-        proof: ConnectionEvidence,
+        #[serde(rename = "proof")]
+        evidence: ConnectionEvidence,
     },
     /// The problem applies while the agent has no outbound HTTP proxy and a registry does not
     /// respond to the agent.
@@ -200,13 +201,13 @@ impl SavedProblems {
             let Condition::NotConnected {
                 runtime,
                 registries,
-                proof,
+                evidence,
             } = &mut problem.condition
             else {
                 return true;
             };
             let count_before = registries.len();
-            registries.retain(|registry| !is_match(*runtime, registry, proof));
+            registries.retain(|registry| !is_match(*runtime, registry, evidence));
             has_matched |= registries.len() < count_before;
             !registries.is_empty()
         });

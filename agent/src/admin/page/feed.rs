@@ -53,7 +53,7 @@ struct PageFeed {
 /// Streams events until the agent stops or the page closes. Returns `None` if too many pages are
 /// open.
 pub(super) fn events(admin: &Arc<AdminState>) -> Option<impl Stream<Item = Bytes> + Send + use<>> {
-    let permit = admin.open_page_permits.try_acquire()?;
+    let permit = admin.web_page_viewer_permits.try_acquire()?;
     let mut tick = tokio::time::interval(UPDATE_INTERVAL);
     tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let page = PageFeed {

@@ -95,7 +95,11 @@ fn measure(members: usize, minutes: u32) -> Vec<Minute> {
 
 /// The first minutes spend the saved budget and pay its overdraft. The sustained rate follows.
 fn assert_gossips_little(members: usize) {
-    let minutes = if crate::series::is_long_run() { 8 } else { 6 };
+    let minutes = if crate::test_effort::is_long_run() {
+        8
+    } else {
+        6
+    };
     for Minute { events, rate } in &measure(members, minutes)[5..] {
         assert!(*events > 30, "tasks are still announced");
         assert!(*rate < 10 << 10);

@@ -8,7 +8,11 @@ use super::*;
 fn worst(scene: &str, pieces: u32, disturb: impl Fn(&mut Net, usize)) -> (f64, Duration) {
     let mut copies = 0.0_f64;
     let mut stall = Duration::ZERO;
-    for seed in 0..if crate::series::is_long_run() { 8 } else { 2 } {
+    for seed in 0..if crate::test_effort::is_long_run() {
+        8
+    } else {
+        2
+    } {
         let mut net = Net::new(10, pieces, seed);
         net.run_until(pieces / 10);
         let home = net.index(net.homes(0)[0]);

@@ -75,7 +75,7 @@ impl GossipTracker {
         // `received` counts the packets from a member on live connections only, so it is 0 if there
         // is no connection.
         let not_connected: BTreeSet<NodeId> = homes
-            .filter(|home| self.view.received(*home) == 0)
+            .filter(|home| self.view.packets_received_from(*home) == 0)
             .collect();
         let dials = not_connected
             .into_iter()

@@ -53,7 +53,7 @@ impl AgentView {
 
 impl NodeView for AgentView {
     /// Returns the number of members, including this node.
-    fn members(&self) -> usize {
+    fn member_count(&self) -> usize {
         let gossip = self.gossip();
         let peer_count = gossip.map_or(0, |gossip| gossip.roster.borrow().other_members.len());
         peer_count + 1
@@ -74,7 +74,7 @@ impl NodeView for AgentView {
     }
 
     /// Returns the number of packets that have arrived from `node`.
-    fn received(&self, node: NodeId) -> u64 {
+    fn packets_received_from(&self, node: NodeId) -> u64 {
         self.gossip_and_transport
             .as_ref()
             .map_or(0, |(_, transport)| transport.packets_received(node))

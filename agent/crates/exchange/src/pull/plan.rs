@@ -143,14 +143,14 @@ pub(super) enum Next {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Resumption {
     /// A range without an end, such as `bytes=100-`.
-    OpenEndedRange,
+    OpenEnded,
     /// A range that explicitly ends at the file's last byte. Either it is too long to be the table
     /// of contents at the end of an archive, or it comes from a program that is known to resume in
     /// this way.
-    ClosedRange,
+    Closed,
     /// A short range that explicitly ends at the file's last byte: an archive's table of contents,
     /// or the last request of a client that downloads the file in many short ranges.
-    ShortFinalRange,
+    ShortFinal,
 }
 
 impl Resumption {
@@ -167,11 +167,11 @@ impl Resumption {
         }
         let is_long = range.end - range.start > sizes.short_tail_bytes_max;
         Some(if intent.is_open_ended {
-            Self::OpenEndedRange
+            Self::OpenEnded
         } else if is_long || intent.resumes_with_closed_range {
-            Self::ClosedRange
+            Self::Closed
         } else {
-            Self::ShortFinalRange
+            Self::ShortFinal
         })
     }
 }
@@ -237,7 +237,7 @@ impl RangeRead {
             && !self.is_long_open_ended_with_digest(sizes)
             && self
                 .resumption(sizes)
-                .is_none_or(|resumption| resumption == Resumption::ShortFinalRange)
+                .is_none_or(|resumption| resumption == Resumption::ShortFinal)
     }
 }
 
@@ -395,17 +395,15 @@ impl Planner<'_> {
         }
         let reread = match read.resumption(sizes) {
             None => return Ok(Check::None),
-            Some(Resumption::ShortFinalRange) if !has_unchecked_digest => return Ok(Check::None),
+            Some(Resumption::ShortFinal) if !has_unchecked_digest => return Ok(Check::None),
             // This node has all earlier bytes, so the reread needs to download none of them.
-            Some(Resumption::ShortFinalRange)
-                if known.has_bytes_before_range && form == Form::Whole =>
-            {
+            Some(Resumption::ShortFinal) if known.has_bytes_before_range && form == Form::Whole => {
                 Reread::Always
             }
-            Some(Resumption::ShortFinalRange) => Reread::Never,
+            Some(Resumption::ShortFinal) => Reread::Never,
             // The client may not be resuming, but reading only the last tensor of a large model
             // file. A reread would then download the whole file for nothing.
-            Some(Resumption::ClosedRange) if form == Form::Parts => Reread::Never,
+            Some(Resumption::Closed) if form == Form::Parts => Reread::Never,
             Some(_) if !has_unchecked_digest => Reread::Never,
             Some(_)
                 if known.member_may_have_served_start

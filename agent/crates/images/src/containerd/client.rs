@@ -89,7 +89,7 @@ impl RuntimeClient {
         let list: LeaseList = self.call(method, TextMessage { text: filter }).await?;
         let convert = |lease: LeaseMessage| {
             Some(RuntimeLease {
-                created_at: lease.created_at?.to_system_time()?,
+                created_at: lease.created_at?.into_system_time()?,
                 id: lease.id,
             })
         };

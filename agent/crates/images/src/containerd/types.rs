@@ -26,7 +26,7 @@ pub(super) struct Timestamp {
 
 impl Timestamp {
     /// Returns `None` if `SystemTime` cannot represent the time.
-    pub(super) fn to_system_time(self) -> Option<SystemTime> {
+    pub(super) fn into_system_time(self) -> Option<SystemTime> {
         let nanos = Duration::from_nanos(self.nanos.into());
         SystemTime::UNIX_EPOCH.checked_add(Duration::from_secs(self.seconds).checked_add(nanos)?)
     }

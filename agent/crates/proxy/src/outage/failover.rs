@@ -15,9 +15,9 @@
 //!    | every route has failed, or the client's fallback responds        |
 //! LookingUpGranted -> AskingMembers     only under `allow`              |
 //!    |                                                                  |
-//! CheckingAge ------> Revalidating      only for a tag or a branch      |
+//! LookingUpStaleKind -> Revalidating    only for a tag or a branch      |
 //!    |                                                                  |
-//! ServingStale -------------------- nothing can be served ---------> Draining
+//! ServingStale -------------------- nothing can be served ---> AwaitingLastAttempts
 //! ```
 //!
 //! `allow` is the value of `when_registry_down` that serves clients without a grant. The *node
@@ -68,14 +68,14 @@ enum Phase {
     /// A verdict rests only on silence or on a single failure, so the upstream may be working.
     /// Asking it again is worthwhile only if the stale response can be outdated. The machine finds
     /// that out from the response's [`StaleKind`], and not from any timestamp.
-    CheckingAge,
+    LookingUpStaleKind,
     /// The upstream gets one more chance to say where a tag or branch points now.
     Revalidating,
     /// The stale response is being opened.
     ServingStale,
     /// There will be no stale response. The client waits for the attempts that are under way. This
     /// has nothing to do with the drain of a stopping agent.
-    Draining,
+    AwaitingLastAttempts,
 }
 
 /// An input of the state machine.
@@ -235,7 +235,9 @@ impl Failover {
                 let next = self.phase_after_lookup(stale_kind, upstreams, now);
                 self.enter(next, upstreams, now, &mut actions);
             }
-            Event::StaleUnavailable => self.enter(Phase::Draining, upstreams, now, &mut actions),
+            Event::StaleUnavailable => {
+                self.enter(Phase::AwaitingLastAttempts, upstreams, now, &mut actions)
+            }
             Event::Woken | Event::DecideAgain => {}
         }
         // `DecideAgain` directly follows an update of the routes, which need not be repeated.
@@ -261,7 +263,7 @@ impl Failover {
             self.enter(next, upstreams, now, &mut actions);
             needs_update = true;
         }
-        if self.phase == Phase::Draining && self.is_waiting_useless(upstreams) {
+        if self.phase == Phase::AwaitingLastAttempts && self.is_waiting_useless(upstreams) {
             actions.push(Action::Fail(self.final_error(upstreams)));
         } else {
             actions.push(Action::Wait(self.deadline(upstreams)));
@@ -301,15 +303,15 @@ impl Failover {
             Phase::AskingMembers => Some(self.phase_after_retries(upstreams, now)),
 
             Phase::Revalidating if !is_done_waiting() => None,
-            Phase::Revalidating => Some(self.serving_or_draining_phase(upstreams, now)),
+            Phase::Revalidating => Some(self.final_phase(upstreams, now)),
 
             // These phases end with the result of their action.
             Phase::LookingUpStale
             | Phase::LookingUpGranted
-            | Phase::CheckingAge
+            | Phase::LookingUpStaleKind
             | Phase::ServingStale => None,
 
-            Phase::Draining => None,
+            Phase::AwaitingLastAttempts => None,
         }
     }
 
@@ -324,26 +326,26 @@ impl Failover {
             (Phase::LookingUpStale, Some(_)) => Phase::Retrying,
             (Phase::LookingUpGranted, Some(_)) => self.phase_after_retries(upstreams, now),
             (Phase::LookingUpGranted, None) => Phase::AskingMembers,
-            (Phase::CheckingAge, Some(StaleKind::Content)) => Phase::Revalidating,
-            (Phase::CheckingAge, _) => self.serving_or_draining_phase(upstreams, now),
-            _ => Phase::Draining,
+            (Phase::LookingUpStaleKind, Some(StaleKind::Content)) => Phase::Revalidating,
+            (Phase::LookingUpStaleKind, _) => self.final_phase(upstreams, now),
+            _ => Phase::AwaitingLastAttempts,
         }
     }
 
     fn phase_after_retries(&self, upstreams: &impl UpstreamView, now: Instant) -> Phase {
         let may_have_recovered = |route: &Route| route.may_have_recovered(upstreams, now);
         if self.have_all_failed(upstreams, now) && self.routes.iter().any(may_have_recovered) {
-            Phase::CheckingAge
+            Phase::LookingUpStaleKind
         } else {
-            self.serving_or_draining_phase(upstreams, now)
+            self.final_phase(upstreams, now)
         }
     }
 
-    fn serving_or_draining_phase(&self, upstreams: &impl UpstreamView, now: Instant) -> Phase {
+    fn final_phase(&self, upstreams: &impl UpstreamView, now: Instant) -> Phase {
         if self.have_all_failed(upstreams, now) {
             Phase::ServingStale
         } else {
-            Phase::Draining
+            Phase::AwaitingLastAttempts
         }
     }
 
@@ -357,7 +359,7 @@ impl Failover {
     ) {
         self.phase = phase;
         match phase {
-            Phase::LookingUpStale | Phase::LookingUpGranted | Phase::CheckingAge => {
+            Phase::LookingUpStale | Phase::LookingUpGranted | Phase::LookingUpStaleKind => {
                 actions.push(Action::LookUpStale(self.candidates(upstreams, now)));
             }
             Phase::ServingStale => {
@@ -378,7 +380,7 @@ impl Failover {
                     }
                 }
             }
-            Phase::AwaitingFirstAttempt | Phase::AskingMembers | Phase::Draining => {}
+            Phase::AwaitingFirstAttempt | Phase::AskingMembers | Phase::AwaitingLastAttempts => {}
         }
     }
 
@@ -392,7 +394,7 @@ impl Failover {
         self.updated_at = now;
         let may_serve_stale = !matches!(
             self.phase,
-            Phase::AwaitingFirstAttempt | Phase::LookingUpStale | Phase::Draining
+            Phase::AwaitingFirstAttempt | Phase::LookingUpStale | Phase::AwaitingLastAttempts
         );
         for route in &mut self.routes {
             route.update_verdict(upstreams, now);

@@ -94,7 +94,7 @@ impl TagQuery {
         let update = match resolved {
             Some((resolved_tag, requested_at)) => TagUpdate::Resolved {
                 accepts: self.accept_hash,
-                meaning: resolved_tag,
+                manifest: resolved_tag,
                 age: requested_at.elapsed(),
             },
             None => TagUpdate::Failed {

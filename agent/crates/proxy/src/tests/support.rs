@@ -416,7 +416,7 @@ impl BlobProvider for TestBlobs {
         Ok(())
     }
 
-    async fn found_wrong(self: Arc<Self>, _: TaskId, _: Evidence) {}
+    async fn report_wrong_bytes(self: Arc<Self>, _: TaskId, _: Evidence) {}
 
     fn choose_task_id(&self, task: TaskId, _: TaskId) -> TaskId {
         task

@@ -176,7 +176,7 @@ impl TagHomes for HomeConnection {
                     .unwrap()
                     .look_up(self.agent, tag, accepts, age_max, now());
             match answer {
-                TagAnswer::Resolved { meaning, age } => return Some((meaning, age)),
+                TagAnswer::Resolved { manifest, age } => return Some((manifest, age)),
                 TagAnswer::AskRegistry => return None,
                 TagAnswer::Wait { retry_after } => tokio::time::sleep(retry_after).await,
             }
@@ -627,7 +627,7 @@ async fn an_unusable_entry_falls_back_to_the_registry() {
     let accepts = AcceptHash::new([IMAGE]);
     let length = manifest(0).len() as u64;
     let media_type = ManifestType::OciImage;
-    for meaning in [
+    for manifest in [
         ResolvedTag {
             digest: digest(5),
             media_type,
@@ -648,14 +648,14 @@ async fn an_unusable_entry_falls_back_to_the_registry() {
             tag,
             TagUpdate::Resolved {
                 accepts,
-                meaning,
+                manifest,
                 age: Duration::ZERO,
             },
         )
         .await;
         assert_eq!(
             liar.ask(tag, accepts, TTL).await.unwrap().0,
-            meaning,
+            manifest,
             "it is believed so far"
         );
         agent.assert_gets("Basic alice", 0).await;
@@ -666,7 +666,7 @@ async fn an_unusable_entry_falls_back_to_the_registry() {
         agent: NodeId::from_bytes([66; 16]),
         home: cluster.home.clone(),
     };
-    let meaning = ResolvedTag {
+    let manifest = ResolvedTag {
         digest: digest(0),
         media_type: ManifestType::DockerList,
         length,
@@ -675,7 +675,7 @@ async fn an_unusable_entry_falls_back_to_the_registry() {
         tag,
         TagUpdate::Resolved {
             accepts,
-            meaning,
+            manifest,
             age: Duration::ZERO,
         },
     )

@@ -293,13 +293,13 @@ impl ApiClient<'_> {
 }
 
 impl RateLimited for ApiError {
-    fn reset(&self) -> Option<Duration> {
+    fn time_until_reset(&self) -> Option<Duration> {
         self.time_until_reset
     }
 }
 
 impl RateLimited for TransferError {
-    fn reset(&self) -> Option<Duration> {
+    fn time_until_reset(&self) -> Option<Duration> {
         match self {
             Self::Upstream {
                 cause: AttemptError::Status { reset, .. },

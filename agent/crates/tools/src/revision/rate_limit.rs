@@ -15,11 +15,12 @@ const MARGIN: Duration = Duration::from_secs(1);
 pub trait RateLimited {
     /// Returns the time until the limit ends, if this is a 429 that states that time. A longer time
     /// than five minutes is reported as five minutes.
-    fn reset(&self) -> Option<Duration>;
+    fn time_until_reset(&self) -> Option<Duration>;
 
     /// Returns the pause before a retry, if this is a 429 that states when its limit ends.
     fn pause(&self) -> Option<Duration> {
-        self.reset().map(|until_reset| until_reset + MARGIN)
+        self.time_until_reset()
+            .map(|until_reset| until_reset + MARGIN)
     }
 }
 

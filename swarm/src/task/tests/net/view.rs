@@ -23,7 +23,7 @@ impl Net {
 }
 
 impl NodeView for NetView<'_> {
-    fn members(&self) -> usize {
+    fn member_count(&self) -> usize {
         self.net.nodes[self.node].view.len()
     }
 
@@ -37,7 +37,7 @@ impl NodeView for NetView<'_> {
     }
 
     /// A member that can be heard sends a packet every microsecond.
-    fn received(&self, node: NodeId) -> u64 {
+    fn packets_received_from(&self, node: NodeId) -> u64 {
         let net = self.net;
         let other = self.net.index(node);
         let parted_at = net.is_apart(self.node, other).then_some(net.parted_at);

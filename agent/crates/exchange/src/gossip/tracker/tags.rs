@@ -57,12 +57,12 @@ impl TagHomes for GossipTracker {
                 let question = Call::AskTag {
                     tag,
                     accepts: accept_hash,
-                    fresh: max_age,
+                    max_age,
                 };
                 match self.call_with_timeout(home, question).await? {
                     // This node applies its own age limit, whatever the home considers fresh.
                     Reply::Tag(TagAnswer::Resolved {
-                        meaning: resolved,
+                        manifest: resolved,
                         age,
                     }) => {
                         return (age < max_age).then_some((resolved, age));

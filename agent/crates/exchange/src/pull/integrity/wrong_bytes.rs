@@ -188,20 +188,20 @@ pub async fn check_resumption(
             .damage_log
             .refuses_resumption(task, offset, clock::now())
     };
-    // A range that may resume a download is an `OpenEndedRange` if it has no end, and a
-    // `ClosedRange` if it names the file's last byte. A short range that names the last byte is
-    // usually a `ShortFinalRange` instead.
+    // A range that may resume a download is an `OpenEnded` if it has no end, and a
+    // `Closed` if it names the file's last byte. A short range that names the last byte is
+    // usually a `ShortFinal` instead.
     //
     // With `None` as the offset, the two closures refuse only shortly after the damage was
-    // recorded. That is the rule for a `ClosedRange`, because it may also be the last request of a
+    // recorded. That is the rule for a `Closed`, because it may also be the last request of a
     // new download that goes range by range.
     let is_refused = match Resumption::classify(intent, range, length, pulls.sizes()) {
-        Some(Resumption::OpenEndedRange) => homes_refuse(Some(range.start)).await,
-        Some(Resumption::ClosedRange) => homes_refuse(None).await,
+        Some(Resumption::OpenEnded) => homes_refuse(Some(range.start)).await,
+        Some(Resumption::Closed) => homes_refuse(None).await,
         // Most such ranges read an archive's table of contents, and must not wait for other
         // members. So only this node's record is consulted. The first call checks that the record
         // is recent, and the second that it covers the offset.
-        Some(Resumption::ShortFinalRange) => {
+        Some(Resumption::ShortFinal) => {
             this_node_refuses(None) && this_node_refuses(Some(range.start))
         }
         None => false,

@@ -67,7 +67,7 @@ async fn resolving_a_tag_grants_its_manifest() {
     response_headers.insert("content-length", LENGTH.into());
     response_headers.insert("content-type", IMAGE.parse().unwrap());
     let alice = fixture.manifest(ALICE, 'd');
-    let meaning = darter_swarm::tags::ResolvedTag {
+    let resolved_tag = darter_swarm::tags::ResolvedTag {
         digest: digest('d'),
         media_type: darter_swarm::tags::ManifestType::OciImage,
         length: LENGTH,
@@ -75,7 +75,7 @@ async fn resolving_a_tag_grants_its_manifest() {
     fixture.authorizer.record_manifest_head(
         &fixture.repository("a"),
         &alice,
-        meaning,
+        resolved_tag,
         &response_headers,
         Instant::now(),
     );
@@ -178,7 +178,7 @@ async fn a_refusal_outweighs_an_older_grant_of_another_node() {
     status.store(403, Ordering::SeqCst);
     refused(fixture.ask(ALICE, "a", 'e').await);
     fixture.revoke(ALICE).await;
-    let meaning = ResolvedTag {
+    let resolved_tag = ResolvedTag {
         digest: digest('d'),
         media_type: ManifestType::OciImage,
         length: LENGTH,
@@ -187,7 +187,7 @@ async fn a_refusal_outweighs_an_older_grant_of_another_node() {
     let alice = fixture.manifest(ALICE, 'd');
     fixture
         .authorizer
-        .record_grant_from_peer(&repository, &alice, meaning, granted_at, false);
+        .record_grant_from_peer(&repository, &alice, resolved_tag, granted_at, false);
     refused(fixture.ask_manifest(ALICE, 'd').await);
 }
 

@@ -397,7 +397,7 @@ fn an_authoritative_response_wins() {
         ("slow", Case { own: Script(&[Responds(9000)], Responds(0)), ..BLOB },
             Authoritative(Own), 9000, &[LookingUpStale, Retrying]),
         ("slow, nothing cached", Case { own: Script(&[Responds(25_000)], Hangs), ..UNCACHED },
-            Authoritative(Own), 25_000, &[LookingUpStale, Draining]),
+            Authoritative(Own), 25_000, &[LookingUpStale, AwaitingLastAttempts]),
         ("one failure", Case { own: Script(&[Fails, Responds(0)], Responds(0)), ..BLOB },
             Authoritative(Own), 1000, &[LookingUpStale, Retrying]),
         ("one lost request", Case { own: Script(&[Hangs, Responds(0)], Responds(0)), ..TAG },
@@ -414,9 +414,9 @@ fn retries_happen_only_for_the_sake_of_a_stale_response() {
     let served = &[LookingUpStale, Retrying, ServingStale];
     check(&[
         ("nothing cached", Case { own: FAILING, ..UNCACHED },
-            LastFailure, 0, &[LookingUpStale, Draining]),
+            LastFailure, 0, &[LookingUpStale, AwaitingLastAttempts]),
         ("no grant", Case { own: FAILING, policy: Seen, ..PRIVATE },
-            LastFailure, 0, &[LookingUpStale, Draining]),
+            LastFailure, 0, &[LookingUpStale, AwaitingLastAttempts]),
         ("failing", Case { own: FAILING, ..BLOB },
             ServedStale(Down, Seen), 4000, served),
         ("failing at a tag", Case { own: FAILING, ..TAG },
@@ -438,11 +438,11 @@ fn a_429_is_retried_only_if_the_stale_response_may_be_out_of_date() {
         ("a blob", Case { own, ..BLOB },
             ServedStale(Limiting, Seen), 0, &[ServingStale]),
         ("nothing cached", Case { own, ..UNCACHED },
-            LastFailure, 0, &[ServingStale, Draining]),
+            LastFailure, 0, &[ServingStale, AwaitingLastAttempts]),
         ("a new tag", Case { own, stale: Stale::Nothing, ..TAG },
-            LastFailure, 0, &[LookingUpStale, Draining]),
+            LastFailure, 0, &[LookingUpStale, AwaitingLastAttempts]),
         ("a challenge", Case { own, stale: Stale::Token, ..TAG },
-            ServedStale(Limiting, Seen), 0, &[LookingUpStale, CheckingAge, ServingStale]),
+            ServedStale(Limiting, Seen), 0, &[LookingUpStale, LookingUpStaleKind, ServingStale]),
         ("a cached tag", Case { own, ..TAG },
             ServedStale(Limiting, Seen), 4000, &[LookingUpStale, Retrying, ServingStale]),
     ]);
@@ -453,12 +453,12 @@ fn a_429_is_retried_only_if_the_stale_response_may_be_out_of_date() {
 fn allow_applies_only_to_an_outage_that_no_client_can_cause() {
     check(&[
         ("only this client fails", Case { own: LIMITING, ..PRIVATE },
-            LastFailure, 4000, &[LookingUpStale, Retrying, ServingStale, Draining]),
+            LastFailure, 4000, &[LookingUpStale, Retrying, ServingStale, AwaitingLastAttempts]),
         ("a rate limit", Case { own: Script(&[RateLimits], RateLimits), ..PRIVATE },
-            LastFailure, 0, &[ServingStale, Draining]),
+            LastFailure, 0, &[ServingStale, AwaitingLastAttempts]),
         ("only this node fails", Case { own: FAILING, is_up_for_members: true, ..PRIVATE },
             LastFailure, 6000,
-            &[LookingUpStale, Retrying, LookingUpGranted, AskingMembers, ServingStale, Draining]),
+            &[LookingUpStale, Retrying, LookingUpGranted, AskingMembers, ServingStale, AwaitingLastAttempts]),
         ("all members fail", Case { own: FAILING, ..PRIVATE },
             ServedStale(Down, Allow), 6000,
             &[LookingUpStale, Retrying, LookingUpGranted, AskingMembers, ServingStale]),
@@ -476,10 +476,10 @@ fn the_node_identity_applies_only_to_an_outage_that_no_client_can_cause() {
     let node = Case { has_node_identity: true, stale: Stale::GrantedToNode, ..BLOB };
     check(&[
         ("only this client fails", Case { own: LIMITING, ..node },
-            LastFailure, 4000, &[LookingUpStale, Retrying, ServingStale, Draining]),
+            LastFailure, 4000, &[LookingUpStale, Retrying, ServingStale, AwaitingLastAttempts]),
         ("only this node fails", Case { own: FAILING, is_up_for_members: true, ..node },
             LastFailure, 6000,
-            &[LookingUpStale, Retrying, LookingUpGranted, AskingMembers, ServingStale, Draining]),
+            &[LookingUpStale, Retrying, LookingUpGranted, AskingMembers, ServingStale, AwaitingLastAttempts]),
         ("all members fail", Case { own: FAILING, ..node },
             ServedStale(Down, Seen), 6000,
             &[LookingUpStale, Retrying, LookingUpGranted, AskingMembers, ServingStale]),
@@ -502,22 +502,22 @@ fn a_client_that_was_limited_before_does_not_wait_for_retries() {
 fn a_tag_is_revalidated_if_its_verdict_rests_on_little() {
     check(&[
         ("one 429", Case { own: Script(&[RateLimits, Responds(0)], Responds(0)), ..TAG },
-            Authoritative(Own), 0, &[CheckingAge, Revalidating]),
+            Authoritative(Own), 0, &[LookingUpStaleKind, Revalidating]),
         ("two 429s", Case { own: Script(&[RateLimits], RateLimits), ..TAG },
-            ServedStale(Limiting, Seen), 0, &[CheckingAge, Revalidating, ServingStale]),
+            ServedStale(Limiting, Seen), 0, &[LookingUpStaleKind, Revalidating, ServingStale]),
         ("one failure as an outage ends",
             Case { own: Script(&[Fails, Responds(0)], Fails), was_down: true, ..TAG },
-            Authoritative(Own), 0, &[Retrying, CheckingAge, Revalidating]),
+            Authoritative(Own), 0, &[Retrying, LookingUpStaleKind, Revalidating]),
         ("two failures in an outage", Case { own: FAILING, was_down: true, ..TAG },
-            ServedStale(Down, Seen), 0, &[Retrying, CheckingAge, Revalidating, ServingStale]),
+            ServedStale(Down, Seen), 0, &[Retrying, LookingUpStaleKind, Revalidating, ServingStale]),
         ("a blob has no age", Case { own: FAILING, was_down: true, ..BLOB },
             ServedStale(Down, Seen), 0, &[Retrying, ServingStale]),
         ("a token has no age",
             Case { own: Script(&[RateLimits], Hangs), stale: Stale::Token, ..TAG },
-            ServedStale(Limiting, Seen), 0, &[CheckingAge, ServingStale]),
+            ServedStale(Limiting, Seen), 0, &[LookingUpStaleKind, ServingStale]),
         ("silence", Case { own: HANGING, ..TAG },
             ServedStale(Down, Seen), 20_000,
-            &[LookingUpStale, Retrying, CheckingAge, ServingStale]),
+            &[LookingUpStale, Retrying, LookingUpStaleKind, ServingStale]),
     ]);
 }
 
@@ -537,7 +537,7 @@ fn a_second_route_starts_when_the_first_fails() {
         ("both fail", Case { own: FAILING, via: Some(FAILING), ..BLOB },
             ServedStale(Down, Seen), 4000, &[LookingUpStale, Retrying, ServingStale]),
         ("a last resort after a 503", Case { own: FAILING, ..last_resort },
-            LastFailure, 0, &[LookingUpStale, Draining]),
+            LastFailure, 0, &[LookingUpStale, AwaitingLastAttempts]),
         ("a last resort without a connection", Case { own: UNREACHABLE, ..last_resort },
             Authoritative(Via), 0, &[]),
     ]);
@@ -549,14 +549,14 @@ fn a_mirror_s_client_is_sent_to_a_fallback_that_works() {
     let no_connection = Script(&[Hangs], Unreachable);
     check(&[
         ("a tag", Case { own: FAILING, fallback: Some(Responds(0)), ..TAG },
-            LastFailure, 0, &[LookingUpStale, Retrying, Draining]),
+            LastFailure, 0, &[LookingUpStale, Retrying, AwaitingLastAttempts]),
         ("a tag, and both fail", Case { own: FAILING, fallback: Some(Fails), ..TAG },
             ServedStale(Down, Seen), 4000, &[LookingUpStale, Retrying, ServingStale]),
         ("a blob cannot be outdated", Case { own: FAILING, fallback: Some(Responds(0)), ..BLOB },
             ServedStale(Down, Seen), 4000, &[LookingUpStale, Retrying, ServingStale]),
         ("a hanging cache", Case { own: HANGING, fallback: Some(Responds(0)), ..UNCACHED },
-            Abandoned, 20_000, &[LookingUpStale, Draining]),
+            Abandoned, 20_000, &[LookingUpStale, AwaitingLastAttempts]),
         ("no connection", Case { own: no_connection, is_mirrored: true, ..UNCACHED },
-            Abandoned, 6000, &[LookingUpStale, Draining]),
+            Abandoned, 6000, &[LookingUpStale, AwaitingLastAttempts]),
     ]);
 }
