@@ -83,7 +83,11 @@ impl FromStr for LabelSelector {
             character == ',' && !is_in_list
         };
         let conditions: Option<_> = text.split(is_separator).map(parse_condition).collect();
-        let syntax_error = || "write all, or labels such as zone!=b,gpu in (a100,h100)".to_owned();
+        let syntax_error = || {
+            "expected `all`, or a label selector such as `zone!=b,gpu in \
+            (a100,h100)`"
+                .to_owned()
+        };
         conditions.map(Self).ok_or_else(syntax_error)
     }
 }

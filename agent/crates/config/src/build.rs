@@ -99,9 +99,9 @@ pub(super) fn build_config(reader: &mut TreeReader<'_>) -> Option<Config> {
     let discovery = sources::read_discovery_sources(reader, listeners.gossip);
     if has_peers && sources::can_never_find_member(&discovery) {
         warnings.push(
-            "discovery names nobody: this agent stays alone until another agent contacts \
-             it"
-            .to_owned(),
+            "discovery names nobody to contact: this agent has no peers until another agent \
+             contacts it"
+                .to_owned(),
         );
     }
     let cache = read_cache(reader);
@@ -389,7 +389,7 @@ fn read_cache(reader: &mut TreeReader<'_>) -> Option<CacheConfig> {
         });
     let scrub_interval =
         reader.nullable_value_or_default("cache.scrub", |text| match quantity::duration(text)? {
-            Duration::ZERO => Err("must be greater than zero; null is never".to_owned()),
+            Duration::ZERO => Err("must be greater than zero; null turns scrubbing off".to_owned()),
             scrub_interval => Ok(scrub_interval),
         });
     let held_folders_dir = reader.nullable_value_or_default("cache.folders", scalar::absolute_path);

@@ -177,7 +177,8 @@ pub(super) fn address_to_advertise(
                 };
                 let suggestion = SocketAddr::new(suggestion, listen.port());
                 let message = format!(
-                    "{ip} does not reach {key}, which is {listen}; {key} may be \"{suggestion}\""
+                    "peers would connect to {ip}, but {key} is {listen} and does not accept that \
+                     address; set {key} to \"{suggestion}\""
                 );
                 reader.report_problem(ADVERTISE, message);
             }
@@ -258,7 +259,8 @@ fn default_advertise(
             .find_map(|(key, listen)| (listen.ip() == ip).then_some(key));
         reader.report_problem(
             loopback_key.unwrap_or("peer.listen"),
-            "is loopback, so no peer can reach it, but other listeners are not",
+            "is loopback, so no peer can reach it; that is allowed only if proxy.listen, \
+             peer.listen, gossip.listen and admin.listen are all on loopback",
         );
     } else if let Some((key, listen)) = member_listeners
         .into_iter()

@@ -164,7 +164,7 @@ pub(super) const KEYS: &[KeyDefinition] = &[
     nested(
         "proxy.tls",
         "null",
-        "Serve TLS on that port. Some clients only send credentials to a remote proxy over TLS.",
+        "Serve TLS on proxy.listen. Some clients only send credentials to a remote proxy over TLS.",
         &["{cert: /etc/darter/proxy.crt, key: /etc/darter/proxy.key}"],
     ),
     scalar(
@@ -202,8 +202,9 @@ pub(super) const KEYS: &[KeyDefinition] = &[
         "admin.token_file",
         "null",
         "A file with a one-word token (darter secret prints one). All clients, including local \
-         ones, must then present it to use the other admin routes, either as a Bearer token or as \
-         a password with any user name. null: only local clients have access.",
+         ones, must then present it to use any admin route but /metrics and the health probes, \
+         either as a Bearer token or as a password with any user name. null: only local clients \
+         have access.",
     ),
     scalar(
         "admin.public_metrics",
@@ -276,15 +277,15 @@ pub(super) const KEYS: &[KeyDefinition] = &[
         "2GiB",
         "The most memory for new blobs that are not on disk yet. Pieces beyond it go to cache.dir. \
          The agent takes at most an eighth of the machine's available memory. With a memory limit, \
-         it takes at most two thirds of what that has above 256 MiB, which is 512 MiB with a limit \
-         of 1 GiB. A crash loses these blobs. 0: no buffer.",
+         it takes at most two thirds of the amount by which the limit exceeds 256 MiB, which is \
+         512 MiB with a limit of 1 GiB. A crash loses these blobs. 0: no buffer.",
     ),
     scalar(
         "cache.write_delay",
         "30s",
-        "How long no piece must have arrived before new blobs are written, so that clients have \
-         the disk first. A busy agent writes them after four times as long. A layer is not written \
-         if cache.runtime_blobs has it, or if a container runtime pulled it and three other nodes \
+        "New blobs are written once no piece has arrived for this long, so that clients have the \
+         disk first. A busy agent writes them after four times as long. A layer is not written if \
+         cache.runtime_blobs has it, or if a container runtime pulled it and three other nodes \
          store it. 0s: every blob is written as it arrives.",
     ),
     scalar(
@@ -328,8 +329,8 @@ pub(super) const KEYS: &[KeyDefinition] = &[
     scalar(
         "unpack.ttl",
         "2h",
-        "How long such snapshots wait for their pull before they are removed. At most 168h. After \
-         a pull they stay as long as its image.",
+        "How long unpacked snapshots wait for the pull of their image before they are removed. At \
+         most 168h. After the pull they stay as long as the image.",
     ),
     scalar(
         "unpack.min_free",
@@ -342,8 +343,8 @@ pub(super) const KEYS: &[KeyDefinition] = &[
         "limits.download",
         "0",
         "The download limit in bytes per second, for peers and registries together, such as 100M \
-         (base 1024 as in Dragonfly v1; bytes, not bits). At least 256K. 0: no limit, because the \
-         node is waiting for its pulls.",
+         (base 1024 as in Dragonfly v1; bytes, not bits). At least 256K. 0: no limit, because a \
+         limit delays the start of containers.",
     ),
     scalar(
         "limits.upload",
@@ -523,10 +524,11 @@ pub(super) const KEYS: &[KeyDefinition] = &[
     scalar(
         "login_ttl",
         "null",
-        "How long a login counts in an outage after the registry last accepted it, at most a year. \
-         null: without a limit for the images that it has pulled, and 24h for the rest of their \
-         repositories and for models. A refusal on any node ends it. 0s: no login is stored, and \
-         only public images are served under seen.",
+        "How long credentials still give access in an outage after the registry last accepted \
+         them, at most a year. null: without a limit for the images that they have pulled, and 24h \
+         for the rest of their repositories and for models. That access ends when the registry \
+         refuses them on any node. 0s: no access is recorded for credentials, and only public \
+         images are served under seen.",
     ),
     scalar(
         "tag_ttl",
@@ -540,10 +542,11 @@ pub(super) const KEYS: &[KeyDefinition] = &[
     scalar(
         "manifest_ttl",
         "0s",
-        "How long a registry's response for a manifest, by tag or digest, counts on all nodes for \
-         clients with equal credentials, at most 30s. A rollout then costs the registry the same \
-         number of requests on any number of nodes. Members trust each other to say which image a \
-         tag names and who may read it (docs/security.md). 0s: each node asks the registry.",
+        "How long a registry's response for a manifest, by tag or digest, is reused on all nodes \
+         for clients with the same credentials, at most 30s. A rollout then costs the registry the \
+         same number of requests on any number of nodes. Members trust each other to say which \
+         image a tag names and who may read it (docs/security.md). 0s: each node asks the \
+         registry.",
     ),
     scalar(
         "piece_size",

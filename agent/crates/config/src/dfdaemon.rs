@@ -237,8 +237,9 @@ impl Importer<'_> {
             // Without rules, v1 sent nothing through the swarm, whereas this agent would send every
             // blob. The empty regular expression matches every URL.
             rules.push(json!({"regex": "", "direct": true}));
-            let message = "without proxies, v1 passed every proxied request through; an equivalent rule was \
-                 added";
+            let message = "without rules in this key, v1 sent every proxied request straight to \
+                its server; a rule with direct: true was added to do the same. Remove that rule to \
+                share images";
             self.add_note(&ConfigLocation::NoPosition, "proxies", message);
         }
         // A *filter* lists the query parameters that do not identify a file. v1 has one filter for

@@ -102,7 +102,10 @@ impl HoldEntry {
                 url.authority()
                     .is_some_and(|authority| !authority.as_str().contains('@'))
             });
-            HoldSource::File(url.ok_or("source: not a valid URL without a login")?)
+            HoldSource::File(url.ok_or(
+                "source: must be a valid URL with no user name or password in it; put credentials \
+                 in login_file",
+            )?)
         } else {
             let syntax_error = |_| {
                 format!(
@@ -250,12 +253,12 @@ mod tests {
             ("source: 'team/two words'", "is not an image"),
             (
                 "source: 'https://a:secret@files.example/a'",
-                "without a login",
+                "no user name or password",
             ),
             ("source: alpine, folder: true", "cannot be a folder"),
             ("source: 'hf://a/b', unpack: true", "for images"),
             ("source: alpine, exclude: ['*.bin']", "for models"),
-            ("source: alpine, nodes: gpu", "nodes: write all"),
+            ("source: alpine, nodes: gpu", "nodes: expected `all`"),
         ] {
             let config = parse(&format!("a: {{{entry}}}, b: {{source: alpine}}")).unwrap();
             let warnings = config.warnings.join("\n");

@@ -76,7 +76,7 @@ impl ImportedCas {
                         imported.add(listed);
                     }
                 }
-                Err(why) => warnings.push(format!("the runtime's CAs are not adopted: {why}")),
+                Err(why) => warnings.push(format!("the runtime's CAs are not imported: {why}")),
             }
             // A missing list is watched too, because it may be written later.
             imported.watched_files.push(path);
@@ -123,7 +123,11 @@ pub fn read(path: &Path) -> Result<Vec<ListedCa>, String> {
     let has_trusted_owner =
         metadata.uid() == 0 || directory.is_ok_and(|directory| directory.uid() == metadata.uid());
     if !has_trusted_owner || metadata.mode() & GROUP_OR_OTHERS_WRITE != 0 {
-        return Err(format!("other users can write {}", path.display()));
+        return Err(format!(
+            "other users can write {}: it must be a regular file that belongs to root or to the \
+             owner of its directory, and that only its owner can write",
+            path.display()
+        ));
     }
     serde_json::from_str(&files::read_bounded_text(path, FILE_BYTES_MAX)?)
         .map_err(|_| format!("{} is corrupt: configure the node again", path.display()))

@@ -62,9 +62,9 @@ pub(super) fn warnings_and_excluded_hosts(
         // clients that do not verify certificates can still connect.
         let outcome = if violates_constraints && !host.matches_subdomains {
             excluded_hosts.push(host.clone());
-            "the agent tunnels it"
+            "the agent relays its connections without intercepting them"
         } else {
-            "clients will refuse it"
+            "clients will refuse the certificate"
         };
         warnings.push(format!(
             "hijack.hosts: {host} is not among the names that {file} covers; {outcome}"

@@ -95,7 +95,7 @@ fn missing_docker_hub_api_host(config: &Config) -> Option<String> {
     };
     (is_intercepted(DOCKER_HUB_IMAGE_HOST) && !is_intercepted(DOCKER_HUB_API_HOST)).then(|| {
         format!(
-            "clients pull from {} at {}: add it",
+            "clients pull the images of {} from the host {}: add that host too",
             DOCKER_HUB_IMAGE_HOST, DOCKER_HUB_API_HOST
         )
     })

@@ -356,7 +356,7 @@ pub(super) fn via(text: &str) -> ParseResult<http::Uri> {
     if !path.is_empty()
         && (!path.split('/').any(|segment| segment == "v2") || path.contains(['%', ';']))
     {
-        return Err(REGISTRY.error_message(text, "its path has no /v2 in it"));
+        return Err(REGISTRY.error_message(text, "its path must have /v2 in it, and no % or ;"));
     }
     let path = if path.is_empty() { "/v2" } else { path };
     let mut parts = url.clone().into_parts();

@@ -253,7 +253,8 @@ fn kubernetes_source(
             "a service, or nodes: true, is expected",
         ),
         (Some(_), true) => {
-            let message = "a service and nodes: true are two sources, each with its own entry";
+            let message = "`service` and `nodes: true` cannot be combined: give each its own entry \
+                in `discovery`";
             reader.report_problem_at(&entry.location, key_path, message);
         }
         (None, true) if namespace.is_some() => {

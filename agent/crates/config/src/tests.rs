@@ -138,7 +138,11 @@ fn bad_values_are_found() {
         ),
         ("cache: {idle: 0s}", "1:15: cache.idle", "greater than zero"),
         ("drain: 3s", "1:8: drain", "must be 4s to 1h"),
-        ("cache: {scrub: 0s}", "1:16: cache.scrub", "null is never"),
+        (
+            "cache: {scrub: 0s}",
+            "1:16: cache.scrub",
+            "null turns scrubbing off",
+        ),
         (
             "cache: {dir: var/lib}",
             "1:14: cache.dir",
@@ -322,11 +326,9 @@ fn unreachable_addresses_are_found() {
         2,
         "neither listener is reached there: {lines:?}"
     );
-    assert!(
-        lines
-            .iter()
-            .all(|line| line.starts_with("f.yaml:1:19: node.advertise: 127.0.0.2 does not reach"))
-    );
+    assert!(lines.iter().all(|line| {
+        line.starts_with("f.yaml:1:19: node.advertise: peers would connect to 127.0.0.2, but")
+    }));
 }
 
 #[test]

@@ -182,7 +182,7 @@ fn is_accepted_version_of(group: &str, api_version: &str) -> bool {
 /// Checks an entry and converts it. The error's text is written to follow "provider NAME".
 fn to_plugin(entry: ProviderEntry, bin_dir: &Path) -> Result<Plugin, &'static str> {
     if ["", ".", ".."].contains(&entry.name.as_str()) || entry.name.contains(['/', ' ']) {
-        return Err("is not the name of a file in bin_dir");
+        return Err("has a name that is not a plain file name");
     }
     if !is_accepted_version_of("credentialprovider.kubelet.k8s.io", &entry.api_version) {
         return Err("has an unknown apiVersion");

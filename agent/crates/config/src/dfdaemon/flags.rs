@@ -106,8 +106,8 @@ impl Importer<'_> {
             },
             "--expiretime" => {
                 self.set_result_key("cache.idle", &v1_key, value_node, value);
-                let message = "became cache.idle; without it blobs are kept until their space is \
-                     needed, so that late nodes still find them";
+                let message = "became cache.idle. If you remove cache.idle, blobs stay until their \
+                    space is needed, so nodes that pull later still find them on peers";
                 self.add_note(&flag_node.location, &v1_key, message);
             }
             // The value lists the query parameters that Dragonfly v1 ignores in all URLs. It

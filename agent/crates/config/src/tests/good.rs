@@ -483,7 +483,7 @@ fn certificates_that_clients_will_refuse_are_warned_about() {
         1,
         "only that there is no secret"
     );
-    assert!(warned("[registry.example.com]")[1].contains("clients will refuse it"));
+    assert!(warned("[registry.example.com]")[1].contains("clients will refuse the certificate"));
 }
 
 #[test]

@@ -236,7 +236,7 @@ fn mistakes_in_sources_are_found() {
         (
             "{kubernetes: {nodes: true, service: a}}",
             "1:14: discovery[0].kubernetes",
-            "are two sources",
+            "`service` and `nodes: true` cannot be combined",
         ),
         (
             "{kubernetes: {nodes: true, namespace: a}}",

@@ -245,7 +245,7 @@ registries: {a.org: {ca_file: /nowhere/ca.crt}}
          0.0.0.0:8002}";
     let advice = check(given).0.unwrap_err().to_string();
     assert!(
-        advice.contains("gossip.listen may be \"[::]:8002\""),
+        advice.contains("set gossip.listen to \"[::]:8002\""),
         "{advice}"
     );
     // The node's own address is not detected either.
@@ -256,10 +256,7 @@ registries: {a.org: {ca_file: /nowhere/ca.crt}}
             "peer: {listen: \"203.0.113.7:8002\"}",
             "gossip.listen: port 8002 is taken",
         ),
-        (
-            "peer: {listen: \"127.0.0.1:1\"}",
-            "does not reach peer.listen",
-        ),
+        ("peer: {listen: \"127.0.0.1:1\"}", ", but peer.listen is"),
         ("hijack: {cert: /a}", "8:16: hijack.key: missing"),
         ("hijack: {hosts: [a..b]}", "8:18: hijack.hosts[0]: "),
     ] {
