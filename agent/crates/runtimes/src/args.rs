@@ -24,8 +24,8 @@ pub struct NodeConfigureArgs {
     /// The agent's configuration file.
     #[arg(long, value_name = "FILE", env = "DARTER_CONFIG", default_value = DEFAULT_CONFIG_FILE)]
     pub config: PathBuf,
-    /// A registry to configure, or * for all (containerd only); can be repeated. Defaults to those
-    /// in the agent's configuration, and to all if that names none.
+    /// A registry to configure, or * for all (containerd only); can be repeated. Defaults to the
+    /// registries in the agent's configuration, or to all registries if it lists none.
     #[arg(long = "registry", value_name = "HOST")]
     pub registries: Vec<RegistryChoice>,
     /// The containerd installation to configure, if the host has several. Detected by default
@@ -37,14 +37,16 @@ pub struct NodeConfigureArgs {
     #[arg(long)]
     pub no_runtime_blobs: bool,
     /// Do not make the agent CRI-O's proxy for hijack.hosts. Private images then bypass the agent,
-    /// but CRI-O can pull while the agent is down. Later runs keep this (crio only).
+    /// but CRI-O can pull while the agent is down. Later runs of this command keep this choice
+    /// (crio only).
     #[arg(long)]
     pub mirrors_only: bool,
     /// Make the agent CRI-O's proxy for hijack.hosts, although an earlier run has set up only
-    /// mirrors. Later runs keep this (crio only).
+    /// mirrors. Later runs of this command keep this choice (crio only).
     #[arg(long, conflicts_with = "mirrors_only")]
     pub as_proxy: bool,
-    /// A registry that bypasses the agent as a proxy; can be repeated (docker and crio only).
+    /// A registry for which the runtime does not use the agent as its proxy; can be repeated
+    /// (docker and crio only).
     #[arg(long = "no-proxy", value_name = "HOST")]
     pub no_proxy: Vec<HostPort>,
     /// Also request this image's manifest through the agent before writing anything.

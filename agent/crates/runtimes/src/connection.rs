@@ -258,8 +258,8 @@ fn summary(setup: &RuntimeSetup<'_>, connected: &[String]) -> Option<String> {
 fn usual_cause(setup: &RuntimeSetup<'_>) -> Problem {
     let (cause, remedy) = match setup.runtime() {
         Runtime::Containerd => (
-            "containerd has not read its settings since they changed, was started with others, or \
-             rejects the agent's entry in hosts.toml",
+            "containerd has not read its settings since they changed, was started with a different \
+             configuration file, or rejects the agent's entry in hosts.toml",
             format!(
                 "look for errors in containerd's log, check config_path in `crictl info`, and run \
                  on the node: {} (containers keep running)",

@@ -284,7 +284,7 @@ fn missing_mirror(config: &Config, hosts: &[HostPort]) -> Problem {
         let remedy = "set registry_mirror.remote in the agent's configuration, and \
             registry_mirror.listeners for additional registries. With the chart, set crio=true and \
             list the registries in config.registries";
-        return Problem::new(format!("{cause} one"), remedy.to_owned());
+        return Problem::new(format!("{cause} any registry"), remedy.to_owned());
     }
     let taken_ports: Vec<u16> = config
         .registry_mirror

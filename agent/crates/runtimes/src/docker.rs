@@ -47,8 +47,8 @@ pub(super) fn plan(setup: &RuntimeSetup<'_>) -> anyhow::Result<RuntimePlan> {
         .collect();
     if config.hijack.identity.is_none() && !over_tls.is_empty() {
         bail!(
-            "docker can share images only if the agent intercepts its TLS. Create a CA with \
-             `darter gen-ca`, and set hijack in the agent's configuration"
+            "docker's images can be shared only if the agent intercepts docker's TLS connections. \
+             Create a CA with `darter gen-ca`, and set hijack in the agent's configuration"
         );
     }
     let daemon_json = read_daemon_json(root)?;

@@ -55,7 +55,9 @@ pub async fn configure(args: &ContainerdArgs) -> String {
         // `--config` is absent exactly if `--undo` is given.
         None => unattended::undo(&configure_args),
         Some(_) if args.crio_only && configure_args.runtime != RuntimeKind::Crio => {
-            "this node does not run CRI-O, so it was left unchanged: set containerd=true".to_owned()
+            "this node does not run CRI-O, so it was left unchanged: to configure containerd too, \
+             set containerd=true in the Helm chart"
+                .to_owned()
         }
         Some(Ok(config)) => unattended::configure(&configure_args, config, &rerun_step(args)).await,
         // With an invalid configuration, this pod's agent will fail to start. The agent of the

@@ -88,12 +88,13 @@ pub(super) async fn run(
                     .contains(&RegistryChoice::One(host.clone())) =>
             {
                 let explanation = format!(
-                    "left out: {name} answers /v2/ with {status}, so it is treated as a file server"
+                    "left out: {name} answers /v2/ with {status}, so it is treated as a file \
+                     server and not configured as a registry"
                 );
                 non_registries.push((host.clone(), explanation));
             }
             _ if is_unreachable_insecure_registry(setup, host).await => print_error(&format!(
-                "{name} is an insecure registry of docker, but is down, so it was not probed"
+                "{name} is in docker's insecure-registries, but is down, so it was not probed"
             )),
             _ => {
                 let cause = latest_failure_suffix(setup, status)

@@ -101,7 +101,7 @@ pub(super) fn refuse_other_proxy(
         "{} sets HTTPS_PROXY={value}, and the agent must replace that proxy. The agent can use \
          that proxy itself: put it into the agent's environment (systemctl edit darter.service, \
          with the lines [Service] and Environment=\"HTTPS_PROXY={value}\"), restart the agent, \
-         then remove it here and run this again{alternative}",
+         then remove HTTPS_PROXY from that file and run this again{alternative}",
         file.display()
     )
 }

@@ -224,7 +224,7 @@ fn with_agent(
             .is_some_and(|rewrite| !rewrite.is_null())
     {
         bail!(
-            "{} has rewrite for {name}, which would change the agent's requests to the \
+            "{} has a `rewrite` setting for {name}, which would change the agent's requests to the \
                  registry. Leave {name} out by listing the other registries with --registry",
             path.display()
         );

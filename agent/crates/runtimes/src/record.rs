@@ -141,7 +141,10 @@ impl ChangeRecord {
         {
             let is_recorded = |entry: &FileRecord| entry.path == file.path && entry.after == *text;
             if !self.files.iter().any(is_recorded) {
-                bail!("{shown} is there already with different contents: move it away first");
+                bail!(
+                    "{shown} already exists with contents that darter did not write: move it away \
+                     first"
+                );
             }
         }
         Ok(current)
@@ -330,7 +333,7 @@ fn restore(
         .map(|entry| entry.path.display().to_string());
     // This is the end of the two error messages below.
     let edited = format!(
-        "changed since they were written: {}. Remove the agent from them by hand, then delete {}",
+        "changed since darter wrote them: {}. Remove the agent from them by hand, then delete {}",
         edited_paths.collect::<Vec<_>>().join(", "),
         record_path(runtime).display()
     );
@@ -369,7 +372,7 @@ fn restore(
         record.save(root, runtime)?;
     }
     if has_edited {
-        bail!("some files stay, because they {edited}");
+        bail!("some files were not restored, because they {edited}");
     }
     Ok(outcomes
         .into_iter()

@@ -183,7 +183,7 @@ fn foreign_or_edited_files_are_not_touched() {
     stage.write(path, "unqualified-search-registries = []\n");
     assert_refused(
         stage.run(RuntimeKind::Crio, CONFIG, &[]),
-        "is there already",
+        "already exists with contents",
     );
     fs::remove_file(stage.root.locate(Path::new(path))).unwrap();
     stage.run(RuntimeKind::Crio, CONFIG, &[]).unwrap();
@@ -192,7 +192,7 @@ fn foreign_or_edited_files_are_not_touched() {
     assert_refused(stage.undo(RuntimeKind::Crio), "changed since");
     assert_refused(
         stage.run(RuntimeKind::Crio, CONFIG, &[]),
-        "is there already",
+        "already exists with contents",
     );
     assert_eq!(stage.read(path), edited);
     fs::remove_file(stage.root.locate(Path::new(path))).unwrap();

@@ -211,7 +211,7 @@ pub(super) fn save_imported_cas(
     let failure_message = || format!("the runtime's CAs cannot be saved in {}", path.display());
     ensure!(
         text.len() as u64 <= imported_cas::FILE_BYTES_MAX,
-        "{}: they are too many",
+        "{}: the list would exceed its size limit",
         failure_message()
     );
     let written = if cas.is_empty() {

@@ -30,7 +30,10 @@ pub(crate) fn undo(args: &NodeConfigureArgs) -> String {
         .map(|file_outcomes| report_lines(&root, args.runtime, &file_outcomes, custom_next_steps));
     match undone {
         Ok(lines) => lines.join("\n"),
-        Err(error) => format!("this node's runtime still asks the agent first: {error:#}"),
+        Err(error) => format!(
+            "cannot restore the original settings, so this node's runtime still asks the agent \
+             first: {error:#}"
+        ),
     }
 }
 
@@ -139,7 +142,8 @@ async fn write_and_test(
     let file_outcomes = record.write_changed_files(&root, args.runtime, &plan.files)?;
     if let Err(error) = save_image_list(&setup).await {
         lines.push(format!(
-            "an outage may not cover the images that containerd already has: {error}"
+            "the images that containerd already has may be unavailable to other nodes in an \
+             outage: {error}"
         ));
     }
     let connection_test = connection::test(&setup, &plan).await;

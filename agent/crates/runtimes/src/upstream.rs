@@ -96,7 +96,7 @@ pub(super) fn find(
     {
         if entry.contains_key("rewrite") {
             bail!(
-                "{} has rewrite for {host}, which the agent does not apply",
+                "{} has a `rewrite` setting for {host}, which the agent does not support",
                 file.display()
             );
         }

@@ -112,8 +112,9 @@ impl NodeCredentials {
         if config.secrets.is_empty() {
             return Err(Problem::new(
                 format!(
-                    "private images of {registry} bypass the agent, because it gets this node's \
-                     login only if that is sealed with the cluster's secret"
+                    "private images of {registry} bypass the agent, because containerd can send \
+                     this node's login to the agent only encrypted with the cluster's secret, and \
+                     no secret is set"
                 ),
                 "set secret_file in the agent's configuration (darter secret prints a secret) and \
                  reload the agent"

@@ -42,8 +42,9 @@ pub(super) fn check_no_shared_settings(
         .find(|(_, target)| targets_of_host.contains(target))
     {
         bail!(
-            "{} and {host} share their settings through a link, so the agent would change which \
-             images they get: replace the link with a copy",
+            "{} and {host} share their settings through a symlink. The agent fetches from each \
+             registry separately, so containerd might get different images: replace the link with \
+             a copy",
             entry.display()
         );
     }

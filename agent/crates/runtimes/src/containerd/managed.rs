@@ -100,8 +100,8 @@ fn add_bypass_causes(
             let problem = Problem::new(
                 format!("the settings of {name} have an entry for {host} without the agent"),
                 format!(
-                    "put \"{url}\" first in that entry's endpoints, and give the agent any mirror \
-                     from there as registries.\"{host}\".via"
+                    "put \"{url}\" first in that entry's endpoints. If they list another mirror, \
+                     set registries.\"{host}\".via to that mirror in the agent's configuration"
                 ),
             );
             if setup.is_selected_registry(&host) {

@@ -144,7 +144,8 @@ pub(super) fn link_below_unsplit_config_path(
             plan_hosts_file_with_agent(setup, lookup, existing, host, plan)?;
         }
         (Some(from), None) => plan.notes.push(format!(
-            "{} was left unchanged, and may apply to unnamed registries instead",
+            "{} was left unchanged; containerd may use it for unnamed registries, which then do \
+             not pull through the agent",
             from.display()
         )),
         _ => {
@@ -185,7 +186,7 @@ pub(super) fn insert_agent_entry_first<'a>(
     let hosts = hosts.as_table_mut();
     let hosts = hosts.with_context(|| {
         format!(
-            "host in {} is not a table of hosts, so the file was left unchanged",
+            "the key `host` in {} is not a table, so the file was left unchanged",
             path.display()
         )
     })?;

@@ -69,8 +69,9 @@ pub(super) fn hosts_lookup_if_table_suffices(
         let notes = entries_without_agent_first.map(|name| {
             format!(
                 "left out: {name}. Its own entry in registry.mirrors does not begin with the \
-                 agent. To share its images, put \"{url}\" first in its endpoints, and give the \
-                 agent any mirror from there as registries.\"{name}\".via"
+                 agent. To share its images, put \"{url}\" first in its endpoints. If they list \
+                 another mirror, set registries.\"{name}\".via to that mirror in the agent's \
+                 configuration"
             )
         });
         return Ok(Some(HostsLookup {

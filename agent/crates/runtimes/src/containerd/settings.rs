@@ -341,7 +341,8 @@ impl ContainerdSettings {
             .unwrap_or_else(|| ConfigChange {
                 file: file.path.clone(),
                 instructions: format!(
-                    "set config_path = \"{folder}\" for registry of the CRI plugin in {}",
+                    "set config_path = \"{folder}\" in the table `registry` of the CRI plugin in \
+                     {}",
                     file.path.display()
                 ),
                 edited_file_text: file.text.clone(),

@@ -42,7 +42,8 @@ pub(super) fn add_findings_to_plan(
     } else {
         plan.notes.push(format!(
             "{file} selects the snapshotter {name}. Layers that it loads lazily bypass the agent, \
-             unless its own settings name the agent (docs/runtimes.md)"
+             unless the snapshotter's own configuration lists the agent as a mirror \
+             (docs/runtimes.md)"
         ));
     }
 }

@@ -122,7 +122,8 @@ fn lookup_for_version(
         } else {
             ", then"
         };
-        let remedy = format!("once: {edit}{then} {RESTART_COMMAND} (containers keep running)");
+        let remedy =
+            format!("do this once: {edit}{then} {RESTART_COMMAND} (containers keep running)");
         lookup.next_steps = Some(format!("{reason}. To have it read them, {remedy}"));
         // A containerd of unknown version may read the `hosts.toml` files already, so no problem is
         // reported for it.

@@ -34,7 +34,8 @@ const DOCKER_PATHS: [&str; 2] = ["/run/docker.sock", "/var/lib/docker"];
 
 /// The advice for a registry that is left out.
 const HOW_TO_SHARE: &str = "To share its images, list it in the agent's `registries` (the chart's \
-    config.registries), with any client or insecure_http that it needs";
+    config.registries), with the settings `client` (a client certificate) or `insecure_http` if it \
+    needs them";
 
 /// The advice for a registry that is left out because it has a mirror.
 const HOW_TO_SHARE_MIRRORED: &str = "To share its images, list it in the agent's `registries` (the \
@@ -166,8 +167,8 @@ fn problem_with_default(settings: &HostsConfig, agent_url: &str) -> Option<Probl
     if !settings.is_from_toml && !settings.document.is_empty() {
         return Some(Problem::new(
             format!(
-                "{} has certificates that no {HOSTS_FILE} lists, and with one containerd would \
-                 miss their changes",
+                "{} has certificates but no {HOSTS_FILE}. If darter wrote one, containerd would no \
+                 longer notice added or removed certificates",
                 source_folder.display()
             ),
             format!(

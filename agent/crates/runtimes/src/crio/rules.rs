@@ -93,10 +93,11 @@ impl RegistryRule<'_> {
         let existing_mirrors = tables(entry, "mirror")
             .map(|mirror| format!("\n[[registry.mirror]]\n{}", render_settings(mirror, &[])));
         format!(
-            "left out: {registry}. {file} has a rule for it (prefix = \"{prefix}\"), which a \
-             separate entry would override. To pull it through the agent, add this equivalent \
-             entry there, which lists the agent first, and run this again:\n[[registry]]\nprefix = \
-             \"{registry}\"\nlocation = \"{location}\"\n{}\n{mirror}{}{via_advice}",
+            "left out: {registry}. {file} has an entry that covers it (prefix = \"{prefix}\"), and \
+             a separate entry would override that one. To pull it through the agent, add this \
+             equivalent entry there, which lists the agent first, and run this \
+             again:\n[[registry]]\nprefix = \"{registry}\"\nlocation = \
+             \"{location}\"\n{}\n{mirror}{}{via_advice}",
             render_settings(entry, &["prefix", "location"]),
             existing_mirrors.collect::<String>(),
         )

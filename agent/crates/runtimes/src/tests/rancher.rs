@@ -128,7 +128,7 @@ fn existing_k3s_mirrors_are_kept() {
         ),
         (
             "mirrors:\n  docker.io:\n    rewrite: {a: b}\n",
-            "has rewrite for docker.io",
+            "has a `rewrite` setting for docker.io",
         ),
         (
             "mirrors:\n  docker.io: harbor\n",
