@@ -142,7 +142,7 @@ async fn apply_list(context: &Arc<HoldContext>, running: &mut Vec<RunningEntry>,
     }
     context.status.set_applied(list);
     if !stopped_names.is_empty() || !starting.is_empty() {
-        tracing::info!("the entries of hold have changed");
+        tracing::info!("the `hold` list has changed");
     }
 
     let start_new_and_remove_unlisted = async {

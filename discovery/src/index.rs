@@ -59,7 +59,7 @@ impl SeedIndex {
                 source = source.0,
                 seeds = usable.len(),
                 kept = SEEDS_PER_SOURCE_MAX,
-                "a source exceeds the seed limit"
+                "a discovery source has more bootstrap addresses than the limit"
             );
         }
         self.sources.insert(

@@ -265,7 +265,8 @@ impl SeedCollector {
                 () = tokio::time::sleep_until(deadline), if !self.pending_sources.is_empty() => {
                     tracing::warn!(
                         sources = self.pending_sources.len(),
-                        "discovery has found nothing yet, continuing"
+                        "some discovery sources have not answered yet; continuing without waiting \
+                         for them"
                     );
                     self.pending_sources.clear();
                 }
@@ -310,7 +311,7 @@ impl SeedCollector {
         });
         match changed_union {
             Some(union) => {
-                tracing::info!(seeds = union.len(), "seed addresses changed");
+                tracing::info!(seeds = union.len(), "the bootstrap addresses have changed");
                 self.seeds.send_replace(union);
             }
             // The union is the same, but `results` has changed. The empty modification makes

@@ -266,7 +266,7 @@ impl<T: Tracker> Suite<'_, T> {
         )?;
         ensure(
             self.report(1, task, Some(first), vec![]).await? == LeaseState::Over,
-            "only its holder can renew a lease",
+            "only the member that has a lease can renew it",
         )?;
         let state = self
             .report(0, task, Some(first), vec![first.pieces])

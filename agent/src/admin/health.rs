@@ -510,7 +510,7 @@ impl PeerHealth {
             return Ok("no peer has refused a TCP connection".to_owned());
         }
         Err(format!(
-            "pieces of {} come over QUIC, which takes three times the CPU time: open {port}/tcp \
+            "pieces from {} come over QUIC, which takes three times the CPU time: open {port}/tcp \
              between the nodes",
             abbreviated_list(tcp_unreachable)
         ))
@@ -572,8 +572,8 @@ impl NodeHealth {
                      not send to the agent. {remedy}"
                 ),
                 None => format!(
-                    "Unless they were imported or built here, it bypasses the agent for their \
-                     registry. {remedy}"
+                    "Unless those layers were imported or built on this node, the runtime bypasses \
+                     the agent for their registry. {remedy}"
                 ),
             };
             return Err(format!(

@@ -123,7 +123,7 @@ impl fmt::Display for StaleResponseView {
         let [last, host, name] = [&self.last, &self.host, &self.name].map(|text| sanitized(text));
         let state = match self.reason {
             StaleReason::Down => "was down",
-            StaleReason::Limiting => "was failing or limiting a client",
+            StaleReason::Limiting => "was failing or rate-limiting a client",
         };
         let requests = self.requests;
         let plural = if requests == 1 { "" } else { "s" };

@@ -98,7 +98,11 @@ impl AdminState {
             if saved.drop_connected(&requests, &trusted)
                 && let Err(error) = problem::save(&cache_dir, &saved.problems)
             {
-                tracing::debug!(%error, "cannot save that the runtime is connected");
+                tracing::debug!(
+                    %error,
+                    "the runtime now uses the agent, but the saved list of its problems cannot be \
+                     updated"
+                );
             }
             Some(saved)
         };

@@ -162,7 +162,7 @@ impl AdminState {
         } else {
             preheats::error_response(
                 StatusCode::BAD_REQUEST,
-                "name a tag: registry.example.org/team/app:1.2",
+                "expected an image name with a tag, such as registry.example.org/team/app:1.2",
             )
         }
     }

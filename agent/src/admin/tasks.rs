@@ -116,12 +116,14 @@ pub(super) async fn remove_everywhere(
     report.done_count += usize::from(local_reply == CommandReply::Done);
     let mut text = format!("removed from {} nodes\n", report.done_count);
     if local_reply == CommandReply::InUse {
-        text.push_str("it is being pulled or read on this node, and stays: try again later\n");
+        text.push_str(
+            "not removed from this node, where it is being pulled or read: try again later\n",
+        );
     }
     if !report.members_using_task.is_empty() {
         let _ = writeln!(
             text,
-            "it is being pulled or read there, and stays: {}",
+            "not removed from these nodes, where it is being pulled or read: {}",
             readable::abbreviated_list(&report.members_using_task)
         );
     }

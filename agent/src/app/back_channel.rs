@@ -94,7 +94,7 @@ impl BackChannel {
                     _ = connections.spawn(count_as_transfer(connection, transfers.clone()))
                 }
                 Err(error) => {
-                    tracing::warn!(%error, "cannot accept a predecessor");
+                    tracing::warn!(%error, "cannot accept a connection from a retired agent");
                     sleep(ACCEPT_RETRY_INTERVAL).await;
                 }
             }

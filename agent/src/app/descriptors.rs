@@ -34,7 +34,8 @@ fn low_limit_warning(hard_limit: Option<u64>) -> Option<String> {
     let maximum = hard_limit.filter(|limit| *limit < DESCRIPTORS_NEEDED)?;
     Some(format!(
         "this process may open {maximum} files but needs {DESCRIPTORS_NEEDED} under full load: \
-         raise LimitNOFILE= in its unit, or the hard limit (ulimit -Hn) of its parent process"
+         raise LimitNOFILE= in its systemd unit, or the hard limit (ulimit -Hn) of its parent \
+         process"
     ))
 }
 

@@ -262,8 +262,12 @@ impl HotRestart {
                     STEP_TIMEOUT.as_secs()
                 )
             })?
-            .map_err(|_| anyhow!("the other agent has ended half-way"))?;
-        match serde_json::from_slice(&json).context("the other agent is not understood")? {
+            .map_err(|_| {
+                anyhow!("the other agent has closed the connection during the hot restart")
+            })?;
+        match serde_json::from_slice(&json)
+            .context("cannot parse a message from the other agent")?
+        {
             Message::Failed(reason) => Err(anyhow!(reason)),
             message => Ok(message),
         }

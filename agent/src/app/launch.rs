@@ -174,7 +174,10 @@ async fn start_as_successor(
                 // A process of the same user has the ports. It is probably an agent that does not
                 // listen for a successor, and will free the ports when it stops.
                 let taken = problems.to_string().replace('\n', "; ");
-                tracing::warn!("waiting for an agent that cannot hand over: {taken}");
+                tracing::warn!(
+                    "waiting for the ports to become free; they are probably used by an agent that \
+                     cannot hand over: {taken}"
+                );
             }
         }
         has_waited = true;

@@ -109,7 +109,10 @@ impl Service {
                 _ = self.signals.interrupt.recv() => match &mut self.stop_deadline {
                     // A second interrupt shortens the drain to its minimum.
                     Some(deadline) => *deadline = Instant::now() + DRAIN_MIN,
-                    None => self.begin_stop("interrupted; do that again to cut transfers"),
+                    None => self.begin_stop(
+                        "interrupted: waiting for the running transfers; press Ctrl-C again to end \
+                         them"
+                    ),
                 },
                 _ = self.signals.hang_up.recv(), if self.stop_deadline.is_none() => {
                     // SIGHUP asks for a reload. A failed reload has the same health check as a
@@ -216,7 +219,13 @@ impl Service {
         match replaced {
             Ok(()) => {
                 degradations.clear_resolved_by(kind_if_failed);
-                tracing::info!("the configuration was read again: all of it is in force");
+                if matches!(kind_if_failed, Degradation::CredentialReload) {
+                    tracing::info!(
+                        "the certificates and secrets were read again: the new content is in force"
+                    );
+                } else {
+                    tracing::info!("the configuration was read again: all of it is in force");
+                }
             }
             Err(error) => {
                 let ttl = None;

@@ -68,7 +68,8 @@ impl LogHandle {
         }
         for word in log_filter::possible_typos(config.log_filter.as_deref().unwrap_or_default()) {
             tracing::warn!(
-                "log: {word:?} is no level, so it is treated as a module and logged in full"
+                "log: {word:?} is not a log level, so it is taken as the name of a module, all of \
+                 whose messages are logged"
             );
         }
     }

@@ -73,7 +73,7 @@ pub enum CliCommand {
         #[command(subcommand)]
         command: PodCommand,
     },
-    /// Show whether darter works, what it has saved, and recent pulls.
+    /// Show whether darter works, how much traffic it has saved, and recent pulls.
     Status(StatusArgs),
     /// List the cluster's members and the bytes received from each.
     Peers(ListArgs),
@@ -109,8 +109,9 @@ pub struct AgentArgs {
     /// Take over from the running agent, or wait for its end if it cannot hand over.
     #[arg(long, env = "TAKE_OVER")]
     pub take_over: bool,
-    /// The directory in which the agent and its successor meet. With --take-over, the default is
-    /// cache.dir. With neither, no other process can take over.
+    /// The directory through which a new agent finds the running one to take over from it. With
+    /// --take-over, the default is cache.dir. Without either option, no other process can take
+    /// over.
     #[arg(long, value_name = "DIR", env = "HANDOVER_DIR")]
     pub handover_dir: Option<PathBuf>,
     /// The agent's pod.

@@ -97,8 +97,8 @@ fn full_disk_warning(dir: &Path, min_free: DiskSpace) -> Option<String> {
     let min_free_bytes = min_free.bytes(disk.f_blocks.saturating_mul(disk.f_frsize));
     (free_bytes < min_free_bytes).then(|| {
         format!(
-            "the disk of {} has {} free, less than cache.min_free ({}): this agent will share \
-             running pulls but keep nothing",
+            "the disk of {} has {} free, less than cache.min_free ({}): this agent will share a \
+             blob with peers while it downloads it, but will not store it afterwards",
             dir.display(),
             ByteSize(free_bytes),
             ByteSize(min_free_bytes)

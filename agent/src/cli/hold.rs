@@ -31,7 +31,7 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(15);
 const CONFIG_MAP_KEY: &str = "agent.yaml";
 
 /// The error for entries that the pod's ConfigMap has, but that the agent has not applied yet.
-const CONFIG_MAP_NOT_APPLIED: &str = "this agent does not follow the newest ConfigMap yet";
+const CONFIG_MAP_NOT_APPLIED: &str = "this agent has not applied the newest ConfigMap yet";
 
 /// Arguments of `darter hold`.
 #[derive(Clone, Debug, clap::Args)]

@@ -22,14 +22,14 @@ const NO_IMAGES: &str = "No node has pulled an image through its agent. `darter 
      whether the container runtime uses the agent, and `darter tasks` lists all layers.";
 
 /// The legend for [`Audience::KnownCredentials`].
-const NEEDS_PULL_SECRET: &str = "a new node starts it only with a pull secret that has pulled it. \
-     If each node gets a password of its own instead, it needs credential_provider \
-     (credentialProvider in the chart). Setting when_registry_down to allow would serve every \
-     client";
+const NEEDS_PULL_SECRET: &str = "a new node can start the image only with a pull secret that was \
+     used to pull it before. If each node gets a password of its own instead, set \
+     credential_provider (credentialProvider in the chart). Setting when_registry_down to allow \
+     would serve every client";
 
 /// The legend for [`Audience::NodeIdentity`].
-const NEEDS_NODE_IDENTITY: &str = "a new node with credential_provider starts it, because the \
-     nodes' role may read it";
+const NEEDS_NODE_IDENTITY: &str = "a new node with credential_provider can start the image, \
+    because the nodes' cloud role may read it";
 
 /// The legend for an image that is available offline to some client, although no single node has
 /// the whole image.
@@ -206,8 +206,8 @@ pub(super) fn available_offline_summary(images: &[ListedImage]) -> Option<String
 fn agent_image_warning(agent_image: &ImageName) -> String {
     format!(
         "New nodes depend on {} for the agent's own image, {agent_image}. While that registry is \
-         down, they get no image from their peers. Put it into their machine image: see \
-         \"Joining during an outage\" in deploy/chart/README.md.",
+         down, they get no image from their peers. Put the agent's image into their machine image: \
+         see \"Joining during an outage\" in deploy/chart/README.md.",
         agent_image.registry()
     )
 }

@@ -48,7 +48,7 @@ pub enum PodCommand {
         #[arg(value_name = "DIR")]
         directory: PathBuf,
         /// Also copy the pod's /etc/resolv.conf to this file. The agent's container has the node's
-        /// file in that place, and needs the copy to resolve Services.
+        /// /etc/resolv.conf instead, and needs the copy to resolve the names of Services.
         #[arg(long, value_name = "FILE", env = "CLUSTER_RESOLV_CONF")]
         save_resolv_conf: Option<PathBuf>,
     },
@@ -59,13 +59,13 @@ pub enum PodCommand {
     /// are only reported, so that the agent still starts.
     CredentialProvider(ProviderArgs),
     /// Wait until a DaemonSet in this namespace is ready on all nodes, then delete it. If it
-    /// stops making progress, report the nodes that it has not reached.
+    /// stops making progress, report the nodes on which its pod is not ready.
     Finish {
         /// The name of the DaemonSet.
         #[arg(value_name = "DAEMONSET")]
         name: String,
     },
-    /// Sleep until terminated, so that the node keeps the image.
+    /// Sleep until terminated, so that the kubelet does not remove darter's image from the node.
     Pause,
 }
 

@@ -139,7 +139,8 @@ pub async fn preheat(args: &PreheatArgs) -> anyhow::Result<()> {
         }
         if args.unpack && status.unpack.is_empty() {
             print_error(
-                "it is only cached: this agent is of an earlier release, which cannot unpack",
+                "the image is cached but not unpacked: this agent runs an earlier release, which \
+                 cannot unpack",
             );
         }
     }

@@ -34,8 +34,10 @@ pub(super) async fn fetch_outages(agent: &AdminArgs) -> OutagesView {
 /// Deserializes a response. `T` is this release's type for it, so the response of an agent of
 /// another release may not fit.
 pub(super) fn parse<T: DeserializeOwned>(response: &Value) -> anyhow::Result<T> {
-    T::deserialize(response)
-        .context("the agent's answer cannot be read; use the agent's own release")
+    T::deserialize(response).context(
+        "the agent's response cannot be read; run this command with the same release of darter \
+             as the agent",
+    )
 }
 
 /// Like [`parse`], but returns the default if the response cannot be read, as when it is the `null`

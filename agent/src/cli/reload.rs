@@ -56,7 +56,8 @@ pub async fn reload(args: &ReloadArgs) -> anyhow::Result<()> {
     let systemd_credentials_dir = std::env::var_os("CREDENTIALS_DIRECTORY").map(PathBuf::from);
     if systemd_credentials_dir.is_some_and(|directory| directory.join("secret").exists()) {
         print_error(
-            "the secret is the credential that systemd copied at the start: restart if it has changed",
+            "systemd reads the secret from LoadCredential= only when the service starts; if the \
+             secret has changed, run `systemctl restart darter`",
         );
     }
     // The shell starts the successor in the background and exits at once, so systemd adopts the
@@ -85,7 +86,7 @@ pub async fn reload(args: &ReloadArgs) -> anyhow::Result<()> {
     }
     // The successor's stdout has closed without either message, so it has crashed. This command
     // reports the failure to the running agent in the successor's place.
-    let reason = "the new agent has ended half-way";
+    let reason = "the new agent exited before it took over";
     if let Some(mut running_agent) = HotRestart::connect(&args.handover_dir).await? {
         running_agent.send_failure(reason).await;
     }

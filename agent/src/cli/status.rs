@@ -38,7 +38,7 @@ pub struct StatusArgs {
     /// Show all nodes: what each one saves, and its problems.
     #[arg(long)]
     pub cluster: bool,
-    /// Show all checks and more pulls, or with --cluster all nodes.
+    /// Show all checks and more pulls. With --cluster, list every node.
     #[arg(long, short, conflicts_with = "json")]
     pub verbose: bool,
     /// Refresh every two seconds until interrupted.
@@ -222,10 +222,10 @@ pub async fn tasks(args: &ListArgs) -> anyhow::Result<ExitCode> {
             [
                 "TASK",
                 "SIZE",
-                "HERE",
+                "CACHED",
                 "FROM PEERS",
                 "FROM SOURCE",
-                "OTHERS",
+                "ON PEERS",
                 "NAME",
             ],
             rows,

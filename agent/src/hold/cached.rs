@@ -47,7 +47,8 @@ pub(super) fn configure_client(
 /// Returns the error for an entry of which the cache has stored nothing, because its files are too
 /// short for the swarm or their upstream reports no length.
 pub(super) fn uncacheable_error() -> HoldError {
-    "the cache cannot share it, so it needs folder: true"
+    "the files of this entry are too short for the cache, or their server reports no length: set \
+     folder: true"
         .to_owned()
         .into()
 }

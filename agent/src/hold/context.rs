@@ -200,6 +200,11 @@ impl HoldContext {
         // The entry counts as refused only if all of its passwords are, so any other failure is
         // returned in preference to a refusal (`false` sorts first).
         let failure = failures.into_iter().min_by_key(HoldError::is_refusal);
-        Err(failure.unwrap_or_else(|| "the login has no password".to_owned().into()))
+        Err(failure.unwrap_or_else(|| {
+            "the entry's login_file has no password for this \
+            source"
+                .to_owned()
+                .into()
+        }))
     }
 }

@@ -319,7 +319,11 @@ impl HeldEntry {
             }
         });
         if let Err(error) = freed.await {
-            tracing::debug!(entry = self.entry.name, %error, "staged files stay");
+            tracing::debug!(
+                entry = self.entry.name,
+                %error,
+                "cannot free the disk space of an unfinished download"
+            );
         }
     }
 

@@ -17,7 +17,11 @@ pub(super) fn prepare_disk(context: &HoldContext, starting: &[HoldEntry]) {
         tracing::warn!(%error, "a renamed entry is fetched again");
     }
     if let Err(error) = update_volume_links(context, starting) {
-        tracing::warn!(%error, "folders stay as the earlier list had them");
+        tracing::warn!(
+            %error,
+            "cannot update the links through which pods mount held folders; they may still follow \
+             the previous `hold` list"
+        );
     }
 }
 

@@ -203,8 +203,8 @@ impl HoldStatus {
     pub fn reject_list(&self, problems: &Problems) {
         let problems = problems.to_string().replace('\n', "; ");
         let message = format!(
-            "the node keeps its earlier entries, and no new pod can start, because the configuration \
-             is invalid: {problems}"
+            "the node keeps its earlier entries, and no new pod of the agent can start, because \
+             the configuration is invalid: {problems}"
         );
         tracing::error!("{message}");
         *lock(&self.rejection) = Some(message);
@@ -288,8 +288,12 @@ impl HoldStatus {
             .next()
             .map(|(name, problem)| format!("{name}: {problem}"));
         let others = Vec::from_iter(problems.map(|(name, _)| name));
-        let others = (!others.is_empty())
-            .then(|| format!("`darter hold` explains {} too", abbreviated_list(others)));
+        let others = (!others.is_empty()).then(|| {
+            format!(
+                "there are also problems with {}: run `darter hold` for the reasons",
+                abbreviated_list(others)
+            )
+        });
         let problems = first.into_iter().chain(others);
         let problems = lock(&self.rejection).clone().into_iter().chain(problems);
         let text = Vec::from_iter(problems).join("; ");

@@ -19,8 +19,8 @@ use serde::{Deserialize, Serialize};
 use super::status::{HoldStatus, entry_id};
 
 /// The line for an agent that has not applied the newest list of entries yet.
-const OUTDATED_LIST_LINE: &str = "this agent does not follow the newest ConfigMap yet. That takes up to two \
-    minutes, or a new pod if more than hold has changed";
+const OUTDATED_LIST_LINE: &str = "this agent has not applied the newest ConfigMap yet. That takes \
+    up to two minutes. If settings other than `hold` have changed, the pod must be replaced";
 
 /// The state of one entry in the cluster, as the admin port's `/api/v1/hold` reports it.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -111,7 +111,10 @@ impl EntryView {
         let line = |(state, nodes)| format!("{}: {state}", abbreviated_list(nodes));
         let mut states = Vec::from_iter(nodes_by_state_text.into_iter().map(line));
         if selected.is_empty() {
-            states.push(format!("no node has {}", entry.node_selector));
+            states.push(format!(
+                "no node matches the selector {}",
+                entry.node_selector
+            ));
         }
         Self {
             name: entry.name.clone(),

@@ -155,7 +155,9 @@ fn first_credentials(config: &Value, keys: &[String]) -> Result<Option<String>, 
             Ok(DockerCredential::UsernamePassword(user, password)) => {
                 return Ok(Some(basic_authorization(&user, &password)));
             }
-            Ok(DockerCredential::IdentityToken(_)) => "it is an identity token".to_owned(),
+            Ok(DockerCredential::IdentityToken(_)) => "it is an identity token, and darter can \
+                only use a user name and password"
+                .to_owned(),
             Err(Error::NoCredentialConfigured) => continue,
             // Helpers report errors on standard output, and all of them use these words for a
             // missing entry.

@@ -27,7 +27,7 @@ pub(crate) enum FetchError {
         time_until_reset: Option<Duration>,
     },
     /// The response ended early.
-    #[error("{path} broke off")]
+    #[error("the response for {path} ended early")]
     ResponseEndedEarly { path: String },
     /// A response that is read into memory, such as a manifest, exceeds its size limit.
     #[error("{path} is longer than the limit of {}", ByteSize(*bytes_max))]
@@ -71,7 +71,12 @@ pub(crate) enum FetchError {
     Evicted { cached: u64, all: u64 },
     /// The content does not fit into the cache. `bytes` is its size, and `room` is the number of
     /// bytes that it may take there.
-    #[error("it has {}, and the cache can keep {} of it: raise cache.max_size, or free disk space", ByteSize(*bytes), ByteSize(*room))]
+    #[error(
+        "its size is {}, but the cache has room for only {}: raise cache.max_size, or free disk \
+         space",
+        ByteSize(*bytes),
+        ByteSize(*room)
+    )]
     TooLargeForCache { bytes: u64, room: u64 },
     /// The content is cached here, but not on all target nodes.
     #[error("it is in the cache of {done} of {wanted} nodes, {missing}")]

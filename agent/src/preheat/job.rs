@@ -525,8 +525,8 @@ fn describe_failures(report: &CommandReport) -> String {
     let outdated_message = (!report.unsupported.is_empty()).then(|| {
         let members = abbreviated_list(&report.unsupported);
         format!(
-            "not on {members}: an earlier release runs there, which does not support this \
-             preheat and fetches it on the first pull"
+            "not on {members}: an earlier release runs there, which does not support this preheat \
+             and fetches the content on the first pull"
         )
     });
     retryable_message

@@ -355,7 +355,8 @@ async fn retry_after_rate_limit<T, F: Future<Output = Result<T, FetchError>>>(
         let Some(pause) = waits.next_retry_pause(&result) else {
             return result;
         };
-        *lock(&progress.notice) = Some("it has had to wait for the hub's rate limit".to_owned());
+        *lock(&progress.notice) =
+            Some("the download has had to wait for the hub's rate limit".to_owned());
         sleep(pause).await;
     }
 }

@@ -93,7 +93,9 @@ impl NodeUnpack {
         let mut nodes_by_state = BTreeMap::<String, Vec<&str>>::new();
         for Self { node, state } in nodes {
             let state = match state {
-                UnpackState::Waiting => "waiting for a pull or another image".to_owned(),
+                UnpackState::Waiting => "waiting for a pull to finish, or for another image to be \
+                    unpacked"
+                    .to_owned(),
                 UnpackState::Working { done, layers } => {
                     format!("{done} of {layers} layers unpacked")
                 }

@@ -112,9 +112,9 @@ fn describe_lack_of_room(pod: &Pod, old: Option<&Pod>) -> Option<String> {
             old.name
         )),
         None => Some(format!(
-            "{name} has no room, and evicts no other pod. Until a pod leaves, the node has no \
-             agent, and it slows down or stops a rollout. `kubectl -n {namespace} describe pod \
-             {name}` shows what is lacking"
+            "{name} has no room on its node, and does not preempt other pods. Until another pod \
+             leaves, the node has no agent, which slows down or stops a rollout. `kubectl -n \
+             {namespace} describe pod {name}` shows what is lacking"
         )),
     }
 }

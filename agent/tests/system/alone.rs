@@ -118,7 +118,7 @@ async fn two_clusters_never_meet() {
                 &log[seen..]
             );
             let (_, keys) = told[0].split_once("sealed under the unknown key ").unwrap();
-            let (theirs, own) = keys.split_once(", this node's is ").unwrap();
+            let (theirs, own) = keys.split_once("; this node's key ID is ").unwrap();
             pairs.push([theirs.to_owned(), own.split(' ').next().unwrap().to_owned()]);
         }
         // Both logs name the same two keys, so an operator can match them up.

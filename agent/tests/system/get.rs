@@ -411,7 +411,7 @@ async fn a_checksum_mismatch_prints_no_resume_hint() {
     );
     let wrong = text(&run(folder.path(), "darter", &line).await.stderr);
     assert!(
-        wrong.contains("not the right one") && !wrong.contains("goes on"),
+        wrong.contains("the downloaded file does not match") && !wrong.contains("goes on"),
         "{wrong}"
     );
 }

@@ -54,7 +54,7 @@ pub(super) enum LookupError {
     /// must fix this.
     #[error(
         "the name has more records than fit in a DNS response; publish some of them under a \
-         separate name, or use another source"
+         separate name, or use another kind of discovery"
     )]
     TooManyRecords,
     #[error("no complete answer in time")]

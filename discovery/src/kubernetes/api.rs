@@ -42,7 +42,7 @@ pub(super) enum RequestError {
     Forbidden { code: u16, message: String },
     /// The resource version has expired. This is normal, since the API server keeps its history for
     /// only a few minutes.
-    #[error("the version is too old")]
+    #[error("the resource version of the watch has expired")]
     ResourceVersionExpired,
     /// The server returned an error other than `Forbidden` and `ResourceVersionExpired`, such as
     /// 404, 429 or 500.
@@ -57,7 +57,7 @@ pub(super) enum RequestError {
     #[error("the API server cannot be reached: {0}")]
     Unreachable(String),
     /// The response was interrupted or exceeded its size limit.
-    #[error("the response was interrupted: {0}")]
+    #[error("the response was interrupted or too large: {0}")]
     InterruptedOrTooLarge(String),
     /// The response could not be parsed.
     #[error("malformed response: {0}")]

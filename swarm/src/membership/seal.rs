@@ -82,7 +82,10 @@ pub enum DropReason {
     /// One of three limits is reached: the queue of the sender's unproven salt is full; the sender
     /// is a newcomer and the cluster has the most members allowed; or this node has used up its
     /// counter, so that it cannot seal a reply.
-    #[error("too many datagrams are held, or too many members are known")]
+    #[error(
+        "the queue for this unverified sender is full, the cluster has too many members, or this \
+         node cannot encrypt a reply"
+    )]
     Full,
 }
 

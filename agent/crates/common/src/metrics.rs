@@ -169,7 +169,7 @@ impl Default for Metrics {
             peer_wrong_bytes: register_bytes(
                 metric_registry,
                 "peer_wrong",
-                "Piece bytes received from peers that failed verification",
+                "Bytes received from peers in pieces that failed verification",
             ),
             peer_sent_bytes: register_bytes(
                 metric_registry,
@@ -264,12 +264,12 @@ impl Default for Metrics {
             hold_ready: register(
                 metric_registry,
                 "hold_ready",
-                "Whether this node holds an entry that selects it",
+                "1 if this node has the content of a hold entry that applies to it",
             ),
             hold_missing_bytes: register_bytes(
                 metric_registry,
                 "hold_missing",
-                "Bytes that an entry is still fetching",
+                "Bytes of a hold entry that this node still has to fetch",
             ),
             hold_folder_bytes: register_bytes(
                 metric_registry,

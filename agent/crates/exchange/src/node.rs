@@ -451,7 +451,7 @@ impl<'a, T: Tracker + 'static> NodeLoop<'a, T> {
                 });
                 tracing::warn!(
                     others = other_member_count,
-                    "isolated: no member answers this node, so only the registry is used for a \
+                    "isolated: no member answers this node, so it downloads without peers for a \
                      while; check that firewalls let port {port} through, tcp and udp"
                 );
                 self.tracker.metrics.isolations.inc();

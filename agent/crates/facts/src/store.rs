@@ -392,7 +392,11 @@ impl FactStore {
         };
         let length = body.len();
         if let Err(error) = saved::write_bytes(FILE, directory, body).await {
-            tracing::warn!(%error, "the names of images will not survive a restart");
+            tracing::warn!(
+                %error,
+                "cannot save the file `facts`; after a restart, this node may lack recent tags and \
+                 access rights in an outage"
+            );
         }
         length
     }

@@ -67,7 +67,8 @@ pub enum KeepError {
     /// Too few nodes keep the image. The existing keepers continue to look for further keepers.
     #[error(
         "{name} is kept on {kept} of {copies} nodes. More nodes with enough cache space are \
-         needed: kept images take at most half of cache.max_size, and none of cache.min_free"
+         needed: kept images may fill at most half of cache.max_size, and must leave \
+         cache.min_free free"
     )]
     TooFewNodes {
         /// The image.
@@ -79,8 +80,8 @@ pub enum KeepError {
     },
     /// Too few nodes keep the image, and some did not answer.
     #[error(
-        "{name} is kept on {kept} of {copies} nodes, and {} did not answer. Open that port \
-         between the nodes, for TCP and UDP",
+        "{name} is kept on {kept} of {copies} nodes, and {} did not answer. Open the port of these \
+         addresses between the nodes, for TCP and UDP",
         abbreviated_list(silent)
     )]
     Unanswered {

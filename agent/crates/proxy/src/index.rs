@@ -243,6 +243,8 @@ fn depends_on_credentials(headers: &HeaderMap) -> bool {
 fn redirect_bypass() -> ServedFrom {
     ServedFrom::Missed(
         MissReason::Unsuited,
-        "its server may want a login".to_owned(),
+        "the client was redirected to the file's server, which may need the client's \
+         credentials"
+            .to_owned(),
     )
 }

@@ -352,7 +352,7 @@ async fn from_upstream(
         && !headers.contains_key(CONTENT_DIGEST_HEADER)
         && (is_html_or_xml(headers) || has_content_encoding(headers))
     {
-        return Err(UpstreamError::InvalidResponse("it is no blob").into());
+        return Err(UpstreamError::InvalidResponse("it looks like a web page, not a blob").into());
     }
     match (&content.grant, content_range(response.headers())) {
         (Ok(grant), _) if matches!(content.kind, ContentKind::HubFile) => {

@@ -240,7 +240,7 @@ pub enum Refusal {
     UnknownHostName,
     /// A browser has sent the request on behalf of a web page, as its `Sec-Fetch-Site` header
     /// shows.
-    #[error("this agent serves no web pages")]
+    #[error("this agent refuses requests that come from web pages")]
     RequestFromWebPage,
     /// The request would write to a host that the agent knows only from a link in a page of a
     /// package index.
@@ -270,7 +270,8 @@ pub enum Refusal {
     EndpointsNotOnThisPort,
     /// The ranges cannot be served together. The client can request them one at a time.
     #[error(
-        "too many ranges at once, or only the registry has the blob: request one range at a time"
+        "the request has too many ranges, or several ranges of a blob that the cluster cannot \
+         serve in one response: request one range at a time"
     )]
     UnservableRanges,
     /// The request exceeds the limit on header fields.
@@ -321,7 +322,9 @@ pub enum Refusal {
     /// The client deletes a manifest whose digest it may have got from a stale response for a tag.
     /// The tag may point to another manifest by now.
     #[error(
-        "the cluster has just served this manifest for a tag, while the registry failed: delete it in a minute"
+        "the cluster has just resolved a tag to this manifest while the registry was failing, so \
+         the tag may point elsewhere by now: resolve the tag again, and retry the deletion in a \
+         minute"
     )]
     DeleteAfterStaleTag,
     /// The sealed credentials in the URL have expired, or this agent has not issued them for this
@@ -336,6 +339,9 @@ pub enum Refusal {
     /// asks for a token, but the agent cannot issue a substitute token. That happens if the client
     /// asks for more than the right to pull, if it names no image, or if the agent cannot sign in
     /// with its credentials.
-    #[error("the registry has not answered, so tokens are issued only for pulls")]
+    #[error(
+        "the registry has not answered, and the agent can issue a token in its place only to pull \
+         a named image, with credentials that it can sign in with"
+    )]
     NoSubstituteToken,
 }

@@ -51,8 +51,8 @@ pub trait BlobProvider: Send + Sync {
         range: &Range<u64>,
     ) -> Result<(), PullError>;
 
-    /// Reports that a task's bytes were wrong, so that all members discard them and clients do not
-    /// resume after them. See [`pull::report_wrong_bytes`].
+    /// Reports that a task's bytes were wrong, so that clients do not resume after them, and all
+    /// members discard any wrong copies that `evidence` lists. See [`pull::report_wrong_bytes`].
     async fn report_wrong_bytes(self: Arc<Self>, task: TaskId, evidence: Evidence);
 
     /// Chooses between a file's ID, `task`, and `earlier`, the ID that earlier releases of darter

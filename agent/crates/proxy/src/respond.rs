@@ -294,7 +294,7 @@ pub(crate) fn record_stale_response(
             &requested.name
         },
         age_seconds,
-        "the cluster stands in for a source"
+        "served a stale response, because the upstream is failing or rate-limiting"
     );
 }
 

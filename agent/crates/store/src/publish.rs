@@ -79,7 +79,7 @@ pub(super) fn publish(blob: &Blob, files: &BlobFiles) {
         tracing::warn!(
             task = %blob.task(),
             %error,
-            "a blob that matched its digest could not be published"
+            "a complete blob could not be synced and moved to blobs/"
         );
     }
 }

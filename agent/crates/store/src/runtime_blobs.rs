@@ -349,7 +349,7 @@ impl Store {
         if self.runtime_blob_count() >= RUNTIME_BLOBS_MAX {
             return Err(StoreError::Full {
                 bytes: geometry.length(),
-                reason: "too many blobs are borrowed".to_owned(),
+                reason: "too many blobs are served from the container runtime's store".to_owned(),
             });
         }
         let _write_guard = lock(&blob.write_lock);

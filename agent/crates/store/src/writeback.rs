@@ -495,7 +495,10 @@ impl Store {
             match blob.with_state(|state| state.area) {
                 CacheArea::Blobs => Ok(()),
                 _ if blob.is_in_held_file() => Ok(()),
-                _ => Err(flush_error(&blob, io::Error::other("it was not published"))),
+                _ => Err(flush_error(
+                    &blob,
+                    io::Error::other("the blob could not be synced and moved to blobs/"),
+                )),
             }
         };
         self.context.run_blocking(persist).await?

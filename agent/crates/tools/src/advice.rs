@@ -20,9 +20,10 @@ pub fn use_the_agent(image: Option<&str>) -> String {
     if is_in_pod() {
         let namespace = std::fs::read_to_string(NAMESPACE_FILE);
         return format!(
-            "Set the chart's `containerd` and `allRegistries` to true. If they are, `kubectl -n {} \
-             rollout restart daemonset/darter` configures the nodes anew. The log of each pod's \
-             container `containerd` says how to add any registry that it leaves out",
+            "Set the chart's `containerd` and `allRegistries` to true. If they are already true, \
+             `kubectl -n {} rollout restart daemonset/darter` configures the nodes anew. The log \
+             of each pod's container `containerd` says how to add any registry that was not \
+             configured",
             namespace.as_deref().unwrap_or("kube-system").trim()
         );
     }

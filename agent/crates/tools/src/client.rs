@@ -229,7 +229,7 @@ impl RegistryClient {
         let headers = HeaderMap::from_iter([(ACCEPT, HeaderValue::from_static(MANIFEST_TYPE))]);
         let response = self.request(Method::GET, &path, headers).await?;
         if response.status() != StatusCode::OK {
-            bail!("{path} was answered {}", response.status());
+            bail!("the request for {path} got status {}", response.status());
         }
         let digest = sha256(response.body());
         let declared_digest = response
@@ -238,16 +238,16 @@ impl RegistryClient {
             .and_then(|value| value.to_str().ok());
         if declared_digest != Some(digest.to_string().as_str()) {
             bail!(
-                "the manifest is wrong: it is {digest}, not {}",
-                declared_digest.unwrap_or("named in the head")
+                "the manifest hashes to {digest}, but its Docker-Content-Digest header is {}",
+                declared_digest.unwrap_or("missing")
             );
         }
-        let manifest = Manifest::parse(response.body()).context("the manifest is wrong")?;
+        let manifest = Manifest::parse(response.body()).context("cannot parse the manifest")?;
         let listed_blob = |blob: &ManifestEntry| {
             let digest = blob
                 .digest
                 .parse::<Digest>()
-                .context("the manifest is wrong")?;
+                .context("the manifest lists an invalid digest")?;
             anyhow::Ok(ListedBlob {
                 digest,
                 bytes: blob.size,
@@ -273,7 +273,7 @@ impl RegistryClient {
             .send_request(Method::GET, &path, HeaderMap::new())
             .await?;
         if response.status() != StatusCode::OK {
-            bail!("{path} was answered {}", response.status());
+            bail!("the request for {path} got status {}", response.status());
         }
         let mut hasher = DigestHasher::for_digest(&blob.digest);
         let mut received_bytes = 0;
@@ -321,8 +321,11 @@ impl RegistryClient {
         request.headers_mut().extend(headers);
         let stream = connect::open(self, &authority).await?;
         match timeout(RESPONSE_HEADERS_TIMEOUT, send(stream, request)).await {
-            Ok(response) => response.with_context(|| format!("the connection broke at {path}")),
-            Err(_) => bail!("nothing came for {RESPONSE_HEADERS_TIMEOUT:?} from {path}"),
+            Ok(response) => response
+                .with_context(|| format!("the connection broke during the request for {path}")),
+            Err(_) => {
+                bail!("the request for {path} got no response in {RESPONSE_HEADERS_TIMEOUT:?}")
+            }
         }
     }
 }
@@ -334,11 +337,11 @@ async fn next_chunk(
 ) -> anyhow::Result<Option<Bytes>> {
     loop {
         let Ok(frame) = timeout(STALL_TIMEOUT, response.body_mut().frame()).await else {
-            bail!("nothing came for {STALL_TIMEOUT:?} from {path}");
+            bail!("the response for {path} has stalled for {STALL_TIMEOUT:?}");
         };
         let Some(frame) = frame
             .transpose()
-            .with_context(|| format!("the connection broke at {path}"))?
+            .with_context(|| format!("the connection broke during the request for {path}"))?
         else {
             return Ok(None);
         };

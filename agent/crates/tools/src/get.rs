@@ -401,7 +401,7 @@ fn result_line(
         // The agent had begun to deliver the file, but its response broke off or had the wrong hash
         // or length.
         (Some(BypassReason::Broken | BypassReason::Wrong), _) => {
-            "the last of it from the source".to_owned()
+            "from the source after the download through the agent failed".to_owned()
         }
         (None, _) if meter.was_cached_at(started) => "from the agent's cache".to_owned(),
         (None, Some(0)) => "from the source through the agent, 0 % from peers".to_owned(),

@@ -162,8 +162,8 @@ impl UserHub {
             return Ok(None);
         }
         Err(format!(
-            "{ENDPOINT_VARIABLE} does not lead to {}, so nothing was sent. An agent preheats \
-             only from its endpoints.hf",
+            "{ENDPOINT_VARIABLE} does not lead to {}, so nothing was sent. An agent preheats only \
+             from the hub that endpoints.hf names in its configuration",
             describe_agent_hub(agent_hub)
         ))
     }

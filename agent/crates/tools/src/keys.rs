@@ -72,7 +72,8 @@ pub struct GenCaArgs {
         value_parser = clap::value_parser!(u32).range(1..=CA_DAYS_MAX)
     )]
     pub days: u32,
-    /// Replace an existing CA's hosts and dates. It keeps its key, unless you delete that first.
+    /// Replace an existing CA's hosts and dates. The CA keeps its key, unless you delete ca.key
+    /// first.
     #[arg(long)]
     pub overwrite: bool,
 }
@@ -113,8 +114,9 @@ pub fn gen_ca(args: &GenCaArgs) -> anyhow::Result<()> {
         atomic_file::persist(stage_cert(&name, &key_pair)?, &cert_path, overwrite)
             .with_context(write_error)?;
         print_error(&format!(
-            "kept the key, so copies of the earlier certificate stay valid for their hosts and \
-             dates; `darter node configure` renews docker's. For a new key, delete {} first",
+            "replaced the certificate and kept the key, so copies of the earlier certificate stay \
+             valid for their hosts and dates. Run `darter node configure` to update the copy that \
+             docker trusts. For a new key, delete {} first",
             key_path.display()
         ));
         return Ok(());

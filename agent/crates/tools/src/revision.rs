@@ -165,7 +165,7 @@ impl Revision {
             if !is_valid || has_file_as_parent() || !paths.insert(path.as_str()) {
                 return Err(RevisionError::InvalidFile {
                     path: path.clone(),
-                    reason: "cannot be a file of a folder",
+                    reason: "is not a valid relative path, or conflicts with another listed file",
                 });
             }
         }

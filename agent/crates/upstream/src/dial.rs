@@ -102,8 +102,9 @@ pub enum DialError {
     /// connection is being intercepted.
     #[error(
         "{host} shows a certificate of no trusted CA; name the CA's file in \
-         registries.\"{}\".ca_file. If the container runtime trusts that CA, configure the node \
-         again; a pod sees the system's CAs only with the chart's nodeCAs",
+         registries.\"{}\".ca_file. If the container runtime trusts that CA, run `darter node \
+         configure` again, or on Kubernetes restart the agent's pod. A pod sees the node's system \
+         CAs only with the Helm value nodeCAs",
         config_key(host, *port)
     )]
     Untrusted {
@@ -117,8 +118,8 @@ pub enum DialError {
     },
     /// The host refused the client certificate, or the lack of one.
     #[error(
-        "{host} {reason}; the agent shows that of registries.\"{}\".client, and only for clients \
-         on its own node",
+        "{host} {reason}; the agent presents the certificate in registries.\"{}\".client, and only \
+         for clients on its own node",
         config_key(host, *port)
     )]
     ClientCertificate {

@@ -65,7 +65,7 @@ pub enum UpstreamError {
         by_requested_server: bool,
     },
     /// The registry, its token service or a redirect's target is rate-limiting or overloaded.
-    #[error("the registry is busy for {retry_after:?}")]
+    #[error("the registry is busy; the next request must wait {retry_after:?}")]
     Busy {
         /// The status: 429 or 503.
         status: StatusCode,
@@ -90,7 +90,7 @@ pub enum UpstreamError {
     FileChanged,
     /// The upstream redirected from https to http, which is unsafe for a file without a digest. The
     /// client may follow the redirect itself.
-    #[error("it redirected from https to http")]
+    #[error("the upstream redirected from https to http")]
     InsecureRedirect,
     /// The bytes of a response differ from the checksum in its `x-amz-checksum-*` header, which S3
     /// servers send. The last chunk is withheld, so that nobody takes the response for complete.

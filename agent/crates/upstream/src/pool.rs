@@ -249,7 +249,8 @@ impl tower_service::Service<Uri> for Connector {
                 // timeout.
                 tracing::debug!(
                     %error,
-                    "cannot set TCP timeouts; a lost registry will be detected late"
+                    "cannot set TCP timeouts; a dead connection to the upstream will be noticed \
+                     late"
                 );
             }
             Ok(TokioIo::new(stream))

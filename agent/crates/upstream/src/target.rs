@@ -19,7 +19,7 @@ const URL_BYTES_MAX: usize = 16 * 1024;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum TargetError {
     /// The URL is not absolute, or its host or port is invalid.
-    #[error("the URL names no host")]
+    #[error("the URL has no host, or an invalid host or port")]
     NoHost,
     /// The scheme is neither http nor https.
     #[error("the URL is neither http nor https")]

@@ -162,7 +162,8 @@ fn failed_checks_include_advice() {
                 problem_misses: misses.records(),
                 ..well()
             },
-            "registry.example.org/app:1.2 was not shared: no pull could begin",
+            "registry.example.org/app:1.2 was not shared: the agent could not download it through \
+             the swarm",
         ),
         (
             NodeHealth {

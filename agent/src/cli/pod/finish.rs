@@ -24,8 +24,9 @@ const POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// the only report that the operator sees.
 const EVENT_REASON: &str = "NodesNotCleaned";
 
-const ADVICE: &str = "Their runtimes still try the agent first, and then pull from the registry. \
-    Once they are back, follow \"Cleaning one node\" in the chart's README.md";
+const ADVICE: &str = "The runtimes on those nodes still try the agent first, and then pull from \
+    the registry. Once such a node can run pods again, follow \"Cleaning one node\" in the chart's \
+    README.md";
 
 /// Runs the command for the DaemonSet `name`.
 pub(super) async fn run(name: &str) {

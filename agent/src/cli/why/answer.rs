@@ -226,7 +226,7 @@ impl<'a> WhyReport<'a> {
             }
             Incident::Challenged(host) => format!(
                 "{title} was refused on {nodes}: {host} demanded credentials (401), and has \
-                 accepted none for it since {last}. To fix it, {LOG_IN}."
+                 accepted no credentials for it since {last}. To fix it, {LOG_IN}."
             ),
             Incident::Bypassed(message) => format!(
                 "{title}: {} bypassed darter on {nodes}, because {message} ({requests}, the last \
@@ -356,7 +356,7 @@ impl<'a> WhyReport<'a> {
         if let Some((node, challenge)) = challenges.max_by_key(|(_, challenge)| &challenge.last) {
             text += &format!(
                 " But {} demanded credentials (401) from a client on {node} at {}, and has \
-                 accepted none since. If that was this pull, {LOG_IN}.",
+                 accepted none since. If that client wanted this image, {LOG_IN}.",
                 challenge.host, challenge.last
             );
         }

@@ -207,7 +207,7 @@ fn missing_node_notes(view: &WhyView) -> Vec<String> {
     let mut notes = Vec::new();
     if !view.members_of_earlier_release.is_empty() {
         notes.push(format!(
-            "Not included, because of an earlier release: {}. Run `darter why` there.",
+            "Not included, because they run an earlier release: {}. Run `darter why` there.",
             abbreviated_list(&view.members_of_earlier_release)
         ));
     }

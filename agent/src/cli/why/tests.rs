@@ -53,7 +53,10 @@ fn the_first_line_is_about_the_latest_rollout() {
     for (name, ended) in [(IMAGE, "08:00:00"), (&other_tag, "09:14:00")] {
         let mut earlier = pull(ended, 60_000, 0, json!({"upstream": 60_000}));
         earlier["name"] = name.into();
-        let mut bypass = miss("08:00:00", "no pull could begin");
+        let mut bypass = miss(
+            "08:00:00",
+            "the agent could not download it through the swarm",
+        );
         bypass["passed"] = true.into();
         bypass["bytes"] = (500 * MIB).into();
         let view = json!({"nodes": [

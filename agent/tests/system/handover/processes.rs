@@ -90,12 +90,15 @@ async fn a_response_outlasts_a_mistaken_a_killed_and_a_good_successor() {
     let reloaded = reload.arg(agent.cache_dir()).output().await.unwrap();
     assert!(!reloaded.status.success());
     let said = String::from_utf8_lossy(&reloaded.stderr);
-    assert!(said.contains("restart if it has changed"), "{said}");
+    assert!(
+        said.contains("if the secret has changed, run `systemctl restart"),
+        "{said}"
+    );
     reports(agent, "uplaod").await;
 
     reconfigure(agent, |it| it["limits"] = json!({}));
     die_half_way(agent).await;
-    reports(agent, "has ended half-way").await;
+    reports(agent, "has closed the connection during the hot restart").await;
 
     let _good = take_over(agent).await;
     assert!(!health(agent).await.contains("hand-over"));

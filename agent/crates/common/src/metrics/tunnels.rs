@@ -56,7 +56,7 @@ impl TunnelMetrics {
             OTHERS
         };
         let host_bytes = hosts.entry(name.to_owned()).or_insert_with(|| {
-            tracing::info!("{name} is tunnelled and bypasses the swarm: it is not in hijack.hosts");
+            tracing::info!("{host} is tunnelled and bypasses the swarm: it is not in hijack.hosts");
             Arc::default()
         });
         TunnelCounters {

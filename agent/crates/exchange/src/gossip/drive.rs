@@ -343,7 +343,7 @@ impl GossipLoop {
             tracing::info!(
                 %ip,
                 instead_of = %current,
-                "advertising the address from which the seeds are reached"
+                "advertising the local address from which the bootstrap addresses are reached"
             );
             self.membership.set_address(ip, now());
         }
@@ -398,8 +398,8 @@ impl GossipLoop {
                 tracing::warn!(
                     %from,
                     count,
-                    "gossip of another cluster, or under another secret: {reason}, this node's is \
-                     {own}"
+                    "received gossip of another cluster, or from a node with another secret: \
+                     {reason}; this node's key ID is {own}"
                 );
             }
         }
@@ -517,7 +517,8 @@ impl GossipLoop {
                 None => {
                     tracing::warn!(
                         epoch,
-                        "was declared dead, or another node advertises this address; joining again"
+                        "this node was declared dead, or another node advertises its address; \
+                         joining again"
                     );
                 }
             },

@@ -71,7 +71,7 @@ impl fmt::Display for AloneStatus {
                 abbreviated_list(&self.empty_sources)
             )?;
         }
-        f.write_str("; this node pulls alone")?;
+        f.write_str("; this node pulls without peers")?;
         if !self.bootstrap_addresses.is_empty() {
             let ip = self.advertised.ip();
             let port = self.advertised.port();
@@ -243,7 +243,7 @@ mod tests {
         };
         let text = alone.to_string();
         let prefix = "no member has answered: asked 10.78.0.1:8002, 10.78.0.2:8002; this node \
-            pulls alone. ";
+            pulls without peers. ";
         assert!(text.starts_with(prefix), "{text}");
         assert!(
             [
@@ -268,7 +268,7 @@ mod tests {
             ..alone
         };
         let text = "no other member is known; discovery gets no address from the file \
-            /etc/darter/peers; this node pulls alone";
+            /etc/darter/peers; this node pulls without peers";
         assert_eq!(alone.to_string(), text);
         assert!(alone.expects_members());
         assert!(

@@ -66,7 +66,7 @@ pub enum PullError {
     },
     /// The pull has ended because no client is left. If a client tries to join the pull just as it
     /// ends, the caller should start a new pull.
-    #[error("no client reads the rest")]
+    #[error("the download has stopped because no client reads it any more")]
     #[serde(rename = "Resting")]
     Abandoned,
     /// The agent is stopping.

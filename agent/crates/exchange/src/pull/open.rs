@@ -53,7 +53,9 @@ pub(super) async fn find_or_pull(
     let BlobRequest { task, length, .. } = request;
     let range = request.range.clone();
     if length == 0 || range.is_empty() {
-        return Err(PullError::unsuited("it is empty"));
+        return Err(PullError::unsuited(
+            "the blob or the requested range is empty",
+        ));
     }
     pulls
         .reads

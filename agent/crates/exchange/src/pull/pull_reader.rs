@@ -195,12 +195,12 @@ impl PullReader {
                 tokio::select! {
                     () = sleep_until(at) => {}
                     () = handle.rate_limited.notified(), if fails_at_rate_limit => {
-                        return "the source limits the rate of requests, and no peer has the bytes";
+                        return "the upstream is rate-limiting requests, and no peer has the bytes";
                     }
                 }
                 // A piece is unavailable if no peer offers it while the upstream keeps failing.
                 if lock(&handle.unavailable_pieces).contains(&piece) {
-                    return "the source keeps failing, and no peer has the first bytes";
+                    return "the upstream keeps failing, and no peer has the next bytes";
                 }
             }
             std::future::pending().await

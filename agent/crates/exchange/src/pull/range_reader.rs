@@ -306,7 +306,11 @@ impl RangeReader {
                 Continuation::BypassCache(time_limit) => {
                     let task = self.read.task();
                     let error = error.as_ref().map(tracing::field::display);
-                    tracing::warn!(%task, error, "the source sends the rest");
+                    tracing::warn!(
+                        %task,
+                        error,
+                        "the read from the cache has stopped; the upstream sends the rest"
+                    );
                     self.pulls
                         .context
                         .metrics
@@ -356,7 +360,11 @@ impl RangeReader {
                     let rest = self.start_upstream_takeover(error.is_some()).await?;
                     if let (Some(_), Some(error)) = (&rest, &error) {
                         let task = self.read.task();
-                        tracing::warn!(%task, %error, "the source sends the rest");
+                        tracing::warn!(
+                            %task,
+                            %error,
+                            "the read from the cache has failed; the upstream sends the rest"
+                        );
                     }
                     rest
                 }

@@ -169,7 +169,7 @@ impl UpstreamComparison {
                 second if second == upstream_bytes => {}
                 _ => {
                     return Err(UpstreamError::InvalidResponse(
-                        "its bytes differ every time",
+                        "two requests for the same range returned different bytes",
                     ));
                 }
             }

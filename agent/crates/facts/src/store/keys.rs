@@ -228,7 +228,11 @@ fn followers(roster: &Roster) -> Vec<Member> {
 
 fn warn_if_unsaved(result: std::io::Result<()>) {
     if let Err(error) = result {
-        tracing::warn!(%error, "grants may not outlast a rotation of the secret");
+        tracing::warn!(
+            %error,
+            "cannot update the file `keys` in the cache directory; after the cluster's secret is \
+             rotated, clients may lose their access during outages"
+        );
     }
 }
 

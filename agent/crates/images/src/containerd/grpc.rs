@@ -139,7 +139,7 @@ fn check_status(headers: &HeaderMap) -> io::Result<()> {
     };
     let message = match headers.get("grpc-message") {
         Some(message) => percent_decode(message.as_bytes()).decode_utf8_lossy(),
-        None => "the answer is not containerd's".into(),
+        None => "the response has neither a gRPC success status nor an error message".into(),
     };
     Err(io::Error::new(kind, message))
 }

@@ -89,7 +89,8 @@ impl fmt::Display for OfflineGap {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::DenyPolicy => {
-                "when_registry_down is deny. Set seen for the registry, and pull the image again"
+                "when_registry_down is deny. Set it to `seen` for the registry, and pull the image \
+                 again"
             }
             Self::BypassesSwarm => {
                 "its pulls bypass the swarm. Remove `direct`, or add a rule that matches it, and \
@@ -99,7 +100,8 @@ impl fmt::Display for OfflineGap {
                 "it needs a login, and login_ttl is 0. Remove that key, and pull the image again"
             }
             Self::UntrustedRegistry => {
-                "containerd's blobs are not served for its registry. Name that under `registries`"
+                "its registry is not listed under `registries`, so the agent does not serve \
+                 containerd's copy. List the registry there"
             }
             Self::BlobHoldersUnknown => {
                 "it may be incomplete, because a member did not answer or runs an earlier \
@@ -108,7 +110,7 @@ impl fmt::Display for OfflineGap {
             Self::Unconfirmed => {
                 "its registry has not confirmed it to any agent. Run `darter preheat IMAGE`, with \
                  the pods' login if it is private. If it was never pushed, set `shared` for its \
-                 repository, and cache.runtime_socket"
+                 repository, and set cache.runtime_socket"
             }
             Self::Withdrawn => {
                 "its registry no longer has it or blocks it, or a push or `darter forget` has \

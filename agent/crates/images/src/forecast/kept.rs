@@ -149,7 +149,7 @@ fn describe(gaps: &BTreeMap<ImageName, OfflineGap>) -> Option<String> {
     );
     if gaps.len() > 1 {
         text += &format!(
-            ". `darter images` also explains {}",
+            ". Nor could a new node start {}: run `darter images` for the reasons",
             abbreviated_list(gaps.keys().skip(1))
         );
     }

@@ -51,7 +51,10 @@ const COPY_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// The reason that a job has ended early.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum JobError {
-    #[error("unpacking would leave less than unpack.min_free, or a tenth of the inodes, free")]
+    #[error(
+        "unpacking would leave less free space than unpack.min_free, or less than a tenth of the \
+         inodes free"
+    )]
     TooLittleSpace,
     #[error(
         "cache.runtime_blobs (the chart's runtimeBlobs) is not this containerd's directory, so \

@@ -88,7 +88,12 @@ pub(super) fn spawn_missing_blob_downloads(
         for (_, blob_request) in items_and_requests {
             let chunks = blob_service.clone().open(blob_request).try_flatten_stream();
             if let Err(error) = chunks.try_for_each(async |_| Ok(())).await {
-                tracing::warn!(image = %name, %error, "cannot fetch a blob that a pull left out");
+                tracing::warn!(
+                    image = %name,
+                    %error,
+                    "cannot fetch a blob that the client's pull skipped; the image may be \
+                     unavailable in an outage"
+                );
                 return;
             }
         }

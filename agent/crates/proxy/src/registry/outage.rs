@@ -145,8 +145,8 @@ fn reason_for_withholding(request: &RegistryRequest<'_>) -> Option<&'static str>
     Some(match request.repository.when_registry_down {
         WhenRegistryDown::Deny => "the registry is down, and when_registry_down is deny",
         WhenRegistryDown::Allow => {
-            "the registry fails this client but is not down, so when_registry_down counts as seen, \
-             and the registry has not given the image to this login"
+            "the registry fails for this client but is not down, so `when_registry_down: allow` is \
+             treated as `seen`, and the registry has not given the image to these credentials"
         }
         WhenRegistryDown::Seen if client_request.is_rate_limited() => {
             "the registry has answered 429. The cluster knows the image, but under a rate limit it \

@@ -504,7 +504,7 @@ impl Prover {
                 registry = %self.repository.registry,
                 repository = self.repository.name,
                 digest = %blob.digest,
-                "a repository serves other bytes than the digest that it lists"
+                "a repository serves bytes that do not match the blob's digest"
             );
             return Some(Comparison::Different);
         }
@@ -527,7 +527,12 @@ impl Prover {
         let chunks = self.blobs.clone().open(whole_read).try_flatten_stream();
         let result = chunks.try_for_each(async |_| Ok(())).await;
         result.inspect_err(|error| {
-            tracing::warn!(%task, %error, "cannot fetch a blob that a pull left out");
+            tracing::warn!(
+                %task,
+                %error,
+                "cannot fetch a blob that the client's pull skipped; the image may be unavailable \
+                 in an outage"
+            );
         })
     }
 

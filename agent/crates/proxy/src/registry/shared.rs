@@ -163,11 +163,11 @@ async fn serve(
     let bytes = opened.inspect_err(|error| {
         let digest = content.digest.to_string();
         let error = error_chain(error);
-        // In this message, a part is a manifest or a blob of the image.
+        // The field `part` names a manifest or a blob of the image.
         tracing::warn!(
             part = digest,
             error,
-            "a node has the image, but one of its parts could not be fetched"
+            "a node has the image, but one of its manifests or blobs could not be fetched"
         );
     });
     let to_reply = |bytes| {

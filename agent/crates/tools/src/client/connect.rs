@@ -41,8 +41,9 @@ pub(super) async fn open(client: &RegistryClient, authority: &str) -> anyhow::Re
         let handshake = TlsConnector::from(Arc::clone(tls))
             .connect(name, stream)
             .await;
-        let tls_stream: Box<dyn Io> =
-            Box::new(handshake.with_context(|| format!("no TLS with {authority}"))?);
+        let tls_stream: Box<dyn Io> = Box::new(
+            handshake.with_context(|| format!("the TLS handshake with {authority} failed"))?,
+        );
         anyhow::Ok(tls_stream)
     };
     timeout(CONNECT_TIMEOUT, connecting)
@@ -64,7 +65,7 @@ pub(crate) async fn send_to_proxy(
     request.headers_mut().insert(HOST, host);
     send(connect_tcp(proxy).await?, request)
         .await
-        .with_context(|| format!("no HTTP with {proxy}"))
+        .with_context(|| format!("the HTTP request to {proxy} failed"))
 }
 
 async fn connect_tcp(authority: &str) -> anyhow::Result<TcpStream> {
@@ -87,7 +88,7 @@ async fn open_tunnel(proxy: SocketAddr, authority: &str) -> anyhow::Result<Tokio
         .body(Empty::<Bytes>::new());
     let request = request.map_err(|_| anyhow!("{authority} is not a server name"))?;
     let proxy = proxy.to_string();
-    let failure_context = || format!("no HTTP with {proxy}");
+    let failure_context = || format!("the HTTP request to {proxy} failed");
     let mut response = send(connect_tcp(&proxy).await?, request)
         .await
         .with_context(failure_context)?;

@@ -134,7 +134,7 @@ async fn without_tls_a_proxy_gets_the_absolute_url() {
         .await;
     assert_eq!(
         refused.unwrap_err().to_string(),
-        "/v2/demo/app/manifests/latest was answered 502 Bad Gateway"
+        "the request for /v2/demo/app/manifests/latest got status 502 Bad Gateway"
     );
     assert_eq!(
         proxy.asked(),
@@ -158,7 +158,7 @@ async fn a_truncated_body_fails_the_pull() {
     let (pulled, ()) = tokio::join!(client.request(Method::GET, "/v2/", HeaderMap::new()), cut);
     assert_eq!(
         pulled.unwrap_err().to_string(),
-        "the connection broke at /v2/"
+        "the connection broke during the request for /v2/"
     );
 }
 

@@ -268,7 +268,7 @@ impl fmt::Display for DemoReport {
         } else {
             let aborted = self.aborted_responses;
             format!(
-                "they agree,\n{:33}as far as {aborted} cut answers allow",
+                "they agree,\n{:33}allowing for {aborted} aborted responses",
                 ""
             )
         };
@@ -488,7 +488,8 @@ mod tests {
             report.agents[0].registry_bytes = 10 << 30;
             let text = report.to_string();
             assert!(
-                text.lines().all(|line| line.len() <= LINE_MAX) && text.contains("cut answers"),
+                text.lines().all(|line| line.len() <= LINE_MAX)
+                    && text.contains("aborted responses"),
                 "{text}"
             );
             assert!(text.ends_with(&format!("not {agents} times.\n")), "{text}");

@@ -63,7 +63,7 @@ impl fmt::Display for ExpectedChecksum {
 
 /// A file whose hash or length differs from the expected one.
 #[derive(Debug, thiserror::Error)]
-#[error("the file is not the right one: it has {got}, not {expected}")]
+#[error("the downloaded file does not match: expected {expected}, got {got}")]
 pub(crate) struct ChecksumMismatch {
     expected: ExpectedChecksum,
     got: String,

@@ -60,7 +60,7 @@ fn parse_header(text: &str) -> Result<Header, String> {
     let name: HeaderName = name.trim().parse().map_err(|_| "invalid header name")?;
     if RESERVED.contains(&name) {
         return Err(format!(
-            "{name} cannot be set: darter always fetches the whole file and resumes by itself"
+            "{name} cannot be set: darter manages ranges, message framing and connections itself"
         ));
     }
     let mut value = HeaderValue::from_str(value.trim())

@@ -99,7 +99,7 @@ pub struct GetOptions {
         hide_default_value = true
     )]
     pub filter: String,
-    /// Distinguish files that have the same URL.
+    /// A text that tells apart different files with the same URL.
     #[arg(
         short,
         long,
@@ -158,7 +158,7 @@ pub struct GetOptions {
     /// Give up after this time, such as 90s or 1h30m.
     #[arg(short = 'e', long, value_name = "TIME", value_parser = quantity::duration)]
     pub timeout: Option<Duration>,
-    /// Fall back if the agent is slower, such as 64K/s.
+    /// Use the source if the agent is slower than this, such as 64K/s.
     #[arg(long, value_name = "RATE", value_parser = scalar::rate)]
     pub minrate: Option<u64>,
     /// The rate limit for this call, such as 20M/s.

@@ -155,8 +155,9 @@ impl FetchRoute<'_> {
         *request.headers_mut() = headers;
         let headers_timeout = AGENT_HEADERS_TIMEOUT.max(self.stall_timeout(options));
         match timeout(headers_timeout, send_to_proxy(address, request)).await {
-            Ok(response) => response
-                .map_err(|error| AttemptError::Broken(format!("there is no agent: {error:#}"))),
+            Ok(response) => response.map_err(|error| {
+                AttemptError::Broken(format!("no response from the agent: {error:#}"))
+            }),
             Err(_) => Err(AttemptError::stalled(
                 &self.server_name(url),
                 headers_timeout,

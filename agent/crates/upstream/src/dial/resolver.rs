@@ -60,7 +60,8 @@ impl Resolver {
                 tracing::warn!(
                     file = %resolv_conf.display(),
                     %error,
-                    "node.cluster_resolv_conf is unusable, so only the node resolves Services"
+                    "node.cluster_resolv_conf is unusable, so the names of Services are looked up \
+                     only with the node's resolver"
                 );
                 Self::default()
             }

@@ -175,7 +175,7 @@ pub(crate) fn client_certificate_error(
         | AlertDescription::DecryptError
         | AlertDescription::UnknownCA
         | AlertDescription::UnsupportedCertificate => {
-            "has got no client certificate that it accepts"
+            "did not receive a client certificate that it accepts"
         }
         _ => return None,
     };

@@ -60,7 +60,8 @@ fn bypassed_bytes_do_not_count_as_saved() {
         misses: json!([{
             "host": "r.example", "passed": true, "requests": 2, "bytes": 54 * MIB,
             "last": "2026-12-21T12:00:00Z",
-            "names": ["r.example/a:1", "r.example/b:1"], "says": "no pull could begin",
+            "names": ["r.example/a:1", "r.example/b:1"], "says": "the agent could not download it \
+                through the swarm",
         }]),
         ..NodeState::default()
     };
@@ -68,8 +69,8 @@ fn bypassed_bytes_do_not_count_as_saved() {
     for expected in [
         "\n1 % saved: 512.0 KiB came from peers",
         "Another 54.0 MiB bypassed darter.",
-        "r.example/b:1 and others of r.example: 54.0 MiB bypassed darter, because no pull could \
-         begin (2 requests)",
+        "r.example/b:1 and others of r.example: 54.0 MiB bypassed darter, because the agent could \
+         not download it through the swarm (2 requests)",
     ] {
         assert!(text.contains(expected), "{text}");
     }

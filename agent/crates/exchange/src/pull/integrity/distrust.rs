@@ -70,7 +70,12 @@ async fn report_culprits(
     let may_announce_blob = false;
     pulls.register_stored(home, task, may_announce_blob).await;
     for (peer, piece @ PieceIndex(index)) in wrong_piece_by_culprit {
-        tracing::warn!(%task, piece = index, %peer, "a member has signed for wrong bytes");
+        tracing::warn!(
+            %task,
+            piece = index,
+            %peer,
+            "a member has signed or vouched for a piece that turned out to be wrong"
+        );
         let complaint = ClientErrorRequest {
             task,
             peer,

@@ -22,8 +22,9 @@ const HEAD_BYTES_MAX: usize = 4096;
 /// The start of the boundary line that follows the bytes of every body part.
 const DELIMITER: &[u8] = b"\r\n--";
 
-const MALFORMED: UpstreamError =
-    UpstreamError::InvalidResponse("its parts are not the requested ranges");
+const MALFORMED: UpstreamError = UpstreamError::InvalidResponse(
+    "the multipart body is incomplete, or does not have the requested ranges",
+);
 
 type Chunk = Result<Bytes, UpstreamError>;
 

@@ -108,5 +108,10 @@ impl PullIo {
 
 fn record_stream_only(pulls: &Pulls, task: TaskId, name: &str) {
     pulls.reads.record_stream_only(task);
-    tracing::warn!(%task, name, "a blob is not kept: the cache's disk is slower than its client");
+    tracing::warn!(
+        %task,
+        name,
+        "a blob is not kept: it is streamed without being cached, because the cache's disk is \
+         slower than the client"
+    );
 }

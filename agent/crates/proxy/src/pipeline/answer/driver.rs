@@ -186,7 +186,10 @@ impl FailoverDriver<'_> {
             (FinalError::Abandoned(error), _) => error.into(),
             // The server that the client has asked for has no result. It was either not asked, or
             // its attempt is still under way.
-            _ => UpstreamError::InvalidResponse("it was not asked").into(),
+            _ => UpstreamError::InvalidResponse(
+                "there is none, because the registry was not asked or has not responded yet",
+            )
+            .into(),
         };
         FailoverResult::Upstream(Attempt {
             request: self.direct_route_request.clone(),

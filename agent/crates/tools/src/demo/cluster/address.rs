@@ -97,8 +97,8 @@ impl Subnet {
     }
 
     /// Returns addresses for `count` agents, but at most for 253, and prefers the default ports. No
-    /// agent gets the registry's port number, because an agent refuses to connect to a local
-    /// address on a port number that it listens on itself.
+    /// agent gets the registry's port number, because without a subnet the agents share the
+    /// registry's IP address.
     pub(super) fn agent_addresses(
         &self,
         count: usize,

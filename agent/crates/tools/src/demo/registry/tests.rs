@@ -124,7 +124,10 @@ async fn a_certificate_needs_a_trusted_ca_for_its_host() {
             .pull("demo/app", "latest", &TransferProgress::default())
             .await;
         assert!(
-            refused.unwrap_err().to_string().starts_with("no TLS with "),
+            refused
+                .unwrap_err()
+                .to_string()
+                .starts_with("the TLS handshake with "),
             "{what}"
         );
     }
