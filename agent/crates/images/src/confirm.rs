@@ -88,7 +88,8 @@ impl Confirmer {
     /// node. Returns an empty list unless containerd has the index.
     pub async fn complete_platform_manifests(&self, index: ImageContent) -> Vec<Digest> {
         let content = &self.inventory.content;
-        if content.runtime_stored_at(index).await.is_none() {
+        let runtime_has_index = content.runtime_stored_at(index).await.is_some();
+        if !runtime_has_index {
             return Vec::new();
         }
         // An index may list manifests of another repository. They are not filtered out here,

@@ -75,6 +75,7 @@ pub(crate) fn record_outcome(
         && reply.response.status().is_success()
         && let Some(repository) = client_request.named_repository()
     {
+        // The 401s and 404s that the client got while it prepared this push were harmless.
         metrics.misses.forget_denials_before_push(&repository);
     }
     // The name is empty if the request is for no particular image, as with `/v2/`.
@@ -89,6 +90,8 @@ pub(crate) fn record_outcome(
             is_layer_from_swarm = matches!(reply.served_from, ServedFrom::Swarm(_));
         }
         let misses = &metrics.misses;
+        // Any success marks the host's earlier failures as resolved. Its earlier bypasses are
+        // resolved only by a layer from the swarm.
         misses.record_success(&requested.host, is_layer_from_swarm);
         misses
             .challenges
@@ -131,6 +134,8 @@ fn record_error_response(
     response: &Response<ResponseBody>,
     metrics: &Metrics,
 ) {
+    // A client without credentials gives up after a challenge, which is then the only trace of its
+    // pull. So challenges are recorded, although they are no misses.
     let challenges = &metrics.misses.challenges;
     // Only a runtime's request for `/v2/` begins a pull. Other clients, such as `darter node
     // configure`, request it just to check that the registry responds.

@@ -3,7 +3,8 @@
 //! An upstream's *storage* is the other server to which it redirects downloads, such as S3 or a
 //! CDN. A request's *destination* is the URL to which its redirects must lead (see
 //! `UpstreamRequest::destination`). A *cached target* is the URL to which the upstream has recently
-//! redirected the same request, usually a signed URL of its storage (see `redirect_cache`).
+//! redirected the same request, usually a signed URL of its storage (see `redirect_cache`). A
+//! request's `sent_url` is its `url`, plus the `ns` parameter if it goes to a pull-through cache.
 //!
 //! A request's `Purpose` decides the timeouts of its connection. `ContentOrAccessCheck` is the
 //! purpose of the agent's own requests for content, and `ReadWithoutFailover` that of most
@@ -289,7 +290,8 @@ impl Upstream {
         url: &Uri,
         headers: HeaderMap,
     ) -> FollowResult {
-        let first_hop = self.first_hop(url, &Auth::default())?;
+        let adds_no_credentials = Auth::default();
+        let first_hop = self.first_hop(url, &adds_no_credentials)?;
         let purpose = Purpose::ReadWithoutFailover;
         let allows_plain_http = false;
         self.follow_redirects(purpose, allows_plain_http, method, first_hop, headers)

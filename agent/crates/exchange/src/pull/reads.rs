@@ -24,8 +24,8 @@ use super::request::ClientIdentity;
 use super::segments::readers::UpstreamReads;
 use super::split_tasks::SplitTasks;
 
-/// The number of tasks whose reads and searches are remembered. The least recently used task is
-/// forgotten.
+/// The number of tasks whose reads and searches ([`CachedSearch`]) are remembered. The least
+/// recently used task is forgotten.
 const TASKS_MAX: usize = 512;
 
 /// The number of consecutive ranges after which a client is expected to keep reading in order.
@@ -99,6 +99,7 @@ pub(super) struct CachedSearch {
 struct LargeFile {
     task: TaskId,
     length: u64,
+    /// The state that the pulls of all the file's parts share. It counts their received bytes.
     download: Arc<Download>,
 }
 

@@ -140,6 +140,7 @@ impl PullIo {
             upstream_and_credentials: client.map(PullClient::account_key).unwrap_or_default(),
             random_seed: rand::random(),
         };
+        // The store reserves space only for the wanted pieces.
         blob.mark_wanted(start.wanted_pieces.as_ref());
         // Operators are shown the repository's name without its registry (short) or with it (full).
         let repository_names = client.map(|client| clients::short_and_full_name(&client.request));
@@ -171,7 +172,8 @@ impl PullIo {
         PullInput::Start(Box::new(start), Box::new(pull))
     }
 
-    /// Returns the download's counters of received bytes and waiting times.
+    /// Returns the counters of received bytes and waiting times. They belong to the `download`,
+    /// which is the state that the pulls of all parts or segments of one file share.
     fn byte_account(&self) -> &ByteAccount {
         &self.pull_handle().download.account
     }

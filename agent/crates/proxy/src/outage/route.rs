@@ -3,8 +3,8 @@
 //! A *route* is one way to the upstream: directly, or through a pull-through cache. "Cache" always
 //! means such a server here. A client's *fallback* is the registry behind the cache, to which the
 //! client turns by itself after an error. A verdict is *final* if it is `Down` or `Limiting`.
-//! `Limiting` means that the upstream *limits* this client: it fails the client's requests, or lets
-//! them hang, although it is not down.
+//! Only these two verdicts allow a stale response. `Limiting` means that the upstream *limits* this
+//! client: it fails the client's requests, or lets them hang, although it is not down.
 //!
 //! A `RouteInfo` describes a route. Its `needed_upstreams` are the route's server and, if the agent
 //! signs in, the token service. Its `upstreams_to_probe` include a known token service even if the
@@ -128,8 +128,8 @@ impl Route {
         }
     }
 
-    /// Ends the attempts if the last failure was a 429. Call this if the stale response cannot be
-    /// outdated, because waiting for the limit to end then gains nothing.
+    /// Ends the attempts if the last failure was a 429. Call this if the stale response does not
+    /// resolve a tag or branch, because waiting for the limit to end then gains nothing.
     pub(super) fn give_up_if_rate_limited(&mut self, now: Instant) {
         if self.attempts.is_rate_limited() {
             self.attempts.give_up(now);
@@ -313,7 +313,7 @@ impl Route {
                 .chain(fallback_root)
                 .any(|upstream| {
                     let status = upstreams.status(upstream);
-                    self.is_down(&status, now) && status.awaits_members()
+                    self.probes_show_outage(&status, now) && status.awaits_members()
                 })
     }
 
@@ -326,12 +326,13 @@ impl Route {
                 let info = &self.config.info;
                 let is_down_for_all_nodes = |upstream| {
                     let status = upstreams.status(upstream);
-                    self.is_down(&status, now) && !status.may_rate_limit_this_node()
+                    self.probes_show_outage(&status, now) && !status.may_rate_limit_this_node()
                 };
                 let may_be_up = |fallback| {
                     let status = upstreams.status(fallback);
                     self.has_responded(fallback, upstreams)
-                        || (self.is_down(&status, now) && status.may_rate_limit_this_node())
+                        || (self.probes_show_outage(&status, now)
+                            && status.may_rate_limit_this_node())
                 };
                 // For a tag or branch, a cache that is down does not count as an outage while the
                 // fallback may be up.
@@ -444,7 +445,7 @@ impl Route {
     }
 
     /// Returns whether the probes alone show an outage, judged by this route's `silence_timeout`.
-    fn is_down(&self, status: &UpstreamStatus, now: Instant) -> bool {
+    fn probes_show_outage(&self, status: &UpstreamStatus, now: Instant) -> bool {
         let timeout = self.config.info.silence_timeout;
         status.health.down_since(timeout, now).is_some()
     }
