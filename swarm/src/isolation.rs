@@ -16,12 +16,12 @@ use darter_tracker::NodeId;
 use crate::backoff::backoff;
 use crate::times;
 
-/// The number of different members that must fail in a row to trigger isolation. If this node has
-/// fewer peers, all of its peers must fail, and at least `THRESHOLD_MIN`.
+/// The number of different members that must fail in a row to start the first isolation period. If
+/// this node has fewer peers, all of its peers must fail, and at least `THRESHOLD_MIN`.
 pub const THRESHOLD_MAX: usize = 5;
 
-/// The fewest members that must fail to trigger isolation. A single failing member proves nothing
-/// about this node, even if it is the only peer.
+/// The fewest members that must fail to start the first isolation period. A single failing member
+/// proves nothing about this node, even if it is the only peer.
 const THRESHOLD_MIN: usize = 2;
 
 /// A node's isolation state.

@@ -122,8 +122,9 @@ pub struct AdminState {
     pub proxy: Arc<Proxy>,
     /// Whether the agent is ready.
     pub readiness: Readiness,
-    /// Whether the agent fails its readiness probe on purpose, so that Kubernetes replaces its pod
-    /// with a new one; see `rollout::make_room`.
+    /// Whether the agent fails its readiness probe on purpose. It does so in a rollout, if the node
+    /// lacks the resources to start the new pod beside this one. The DaemonSet controller deletes
+    /// an old pod that is unready, and the new pod then fits. See `rollout::make_room`.
     pub is_yielding_to_new_pod: AtomicBool,
     /// The traffic and the pulls of this node's earlier agents.
     pub predecessor_history: Arc<History>,

@@ -101,9 +101,10 @@ pub(super) async fn remove_everywhere(
     let Ok(task) = id_or_digest.parse::<TaskId>() else {
         return remove(id_or_digest, pulls).await;
     };
-    // One digest may belong to several tasks, because a blob may be shared only among the clients
-    // of one upstream. Such a task is a *per-upstream copy*. A member of an earlier release removes
-    // only the exact task that it is told, so the peers are told each task with the digest.
+    // One digest may belong to several tasks, because some blobs have a separate task for each
+    // place that they come from, such as each repository of an untrusted registry. Such a task is a
+    // *per-upstream copy*. A member of an earlier release removes only the exact task that it is
+    // told, so the peers are told each task with the digest.
     let gossiped_tasks = gossip.progress_by_task().into_keys();
     let gossiped_copies = gossiped_tasks.filter(|other| is_per_upstream_copy_of(other, &task));
     let tasks = gossiped_copies
@@ -204,10 +205,8 @@ fn find(task: TaskId, store: &Store, pulls: &Pulls) -> Option<TaskView> {
     // For a task in parts, the counts of bytes from peers and from the upstream are known only if
     // a client has read it recently. Otherwise they are shown as zero.
     let cached_in_parts = || {
-        Some((
-            pulls.length_if_any_part_cached(&task)?,
-            ReceivedBytes::default(),
-        ))
+        let task_length = pulls.length_if_any_part_cached(&task)?;
+        Some((task_length, ReceivedBytes::default()))
     };
     let Some((length, received)) = pulls.recent_read_in_parts(&task).or_else(cached_in_parts)
     else {

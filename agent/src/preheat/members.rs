@@ -41,6 +41,7 @@ pub(super) async fn command_to_fetch(
                 .iter()
                 .find(|successor| successor.gossip_address == member.gossip_address)
             {
+                // A member whose release does not support the command is in both lists.
                 report.failed.retain(|peer| *peer != member.peer_address);
                 report
                     .unsupported
@@ -71,7 +72,6 @@ pub(super) async fn keep(
         return images.keep(name, copies).await;
     };
     for _ in 0..REPEATS_MAX {
-        // This waits until no restart is in progress, and returns all members, not only successors.
         let members_before = restarts.wait_for_successors().await;
         let Err(error) = images.keep(name, copies).await else {
             return Ok(());

@@ -66,7 +66,8 @@ pub(super) struct GossipTcpFallback {
     pending_requests: VecDeque<PendingRequest>,
     /// When a response last arrived over UDP.
     udp_response_at: Option<Instant>,
-    /// Whether the latest response came only over TCP.
+    /// Whether the latest response came over TCP, and no member's response had arrived over UDP in
+    /// the `UDP_WAIT` before it.
     is_udp_suspect: bool,
 }
 

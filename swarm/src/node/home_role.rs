@@ -56,7 +56,8 @@ impl HomeRole {
                 Some((request.task, request.geometry?))
             }
             Call::PullPiece(request) => {
-                Some((request.task, self.home.swarm(&request.task)?.geometry()?))
+                let task_state = self.home.swarm(&request.task)?;
+                Some((request.task, task_state.geometry()?))
             }
             _ => None,
         }

@@ -17,8 +17,9 @@ use crate::fact::Fact;
 /// given type. For a Docker image, for example, that type of index is the manifest list.
 ///
 /// # Errors
-/// If the newer fact has no manifest, or if its manifest may be one that the registry has chosen
-/// for another client's platform.
+/// `Withdrawn` if the newer fact is a withdrawal. `Unconfirmed` if the registry has confirmed no
+/// manifest that suits this client: either none is known, or the newer fact's manifest may be one
+/// that the registry has chosen for another client's platform.
 pub fn resolve_tag(
     index_fact: &Fact,
     no_index_fact: &Fact,

@@ -50,10 +50,11 @@ pub(crate) struct RealmTarget {
     /// The path before the registry's `/v2/`. It is usually empty, but a server such as Artifactory
     /// uses it to serve several registries on one host.
     pub(crate) path_before_v2: String,
-    /// The path that replaces the client's `/v2` in requests to the registry, such as `/v2/hub`. It
-    /// is followed by any [`UpstreamRequest::repository_name_suffix`], which tells apart two
-    /// registries behind one pull-through cache. The field is empty if the client uses the
-    /// registry's own URLs, and not the agent as a mirror.
+    /// The path that replaces the client's `/v2` in requests to the registry, such as `/v2/hub`. If
+    /// one pull-through cache serves two registries under that path, the value ends with a marker
+    /// that tells them apart, such as `?ns=quay.io` ([`UpstreamRequest::repository_name_suffix`]).
+    /// The field is empty if the client uses the registry's own URLs, and not the agent as a
+    /// mirror.
     pub(crate) base_path: String,
     /// The repository that the client had asked for. It is empty for a request for `/v2/`.
     pub(crate) repository_name: String,
@@ -65,9 +66,10 @@ pub(crate) struct RealmTarget {
     pub(crate) client_signature: String,
 }
 
-/// The keys for URLs, tokens and node passwords. A *node password* is a registry's password from
-/// the runtime's configuration, which the runtime sends the agent in sealed form. The keys are the
-/// same after a restart of the agent, so a client can go on using its URL and its token.
+/// The keys for URLs, tokens and node passwords. A *node password* is a registry's password that
+/// `darter node configure` has sealed and written into the runtime's configuration. The runtime
+/// sends it to the agent as a header. The keys are the same after a restart of the agent, so a
+/// client can go on using its URL and its token.
 pub(crate) struct RealmKeys {
     /// The keys of the first of the cluster's configured secrets, with which this agent signs and
     /// seals.
@@ -90,8 +92,8 @@ struct DerivedKeys {
 }
 
 impl RealmKeys {
-    /// Returns the keys for a command that runs outside an agent, and thus lacks the node's own
-    /// key.
+    /// Returns the keys for a command that runs outside an agent. A random key takes the place of
+    /// the node's own key.
     pub(crate) fn new<'a>(secrets: impl IntoIterator<Item = &'a [u8]>) -> Self {
         Self::with_node_key(secrets, FactStore::without_peers_or_disk().into())
     }
@@ -266,6 +268,7 @@ impl RealmKeys {
     /// other.
     pub(crate) fn open_node_password(&self, server: &Server, sealed: &str) -> Option<HeaderValue> {
         let scope = Scope::for_server(server);
+        // `Document` is also the kind of subject for a node's own records.
         let subject = Subject::Document("node login".to_owned());
         let stored = self.facts.get(&scope, &subject);
         let open = |key: &SealKey| key.unseal(sealed, &scope.server)?.remove(AUTHORIZATION);
@@ -428,7 +431,8 @@ mod tests {
             let bearer = format!("Bearer {token}");
             let mut request = upstream_request("https://r/", &[("authorization", &bearer)]);
             keys_of(&["next", "secret"]).use_substitute_token(registry, &mut request);
-            Some(request.as_sent_by_delegation_owner()?.headers[AUTHORIZATION].clone())
+            let request_with_password = request.as_sent_by_delegation_owner()?;
+            Some(request_with_password.headers[AUTHORIZATION].clone())
         };
         assert_eq!((redeemed(&real), redeemed(&other)), (Some(password), None));
     }

@@ -54,9 +54,9 @@ pub struct ProxySettings {
     /// The outage policy. Under `deny`, the agent need not recognise clients in an outage, so they
     /// fetch their tokens from the registry's own token service, and not through the agent.
     pub when_registry_down: PerRegistry<WhenRegistryDown>,
-    /// How long credentials stay valid for an outage after the upstream has last accepted them.
-    /// This is the setting `login_ttl`. With `None`, they stay valid without a limit for the images
-    /// that they have pulled, and for a day for other content.
+    /// How long after the upstream has last accepted a client's credentials that client may still
+    /// get stale responses. This is the setting `login_ttl`. With `None`, there is no limit for the
+    /// images that the credentials have pulled, and the limit for other content is a day.
     pub credentials_ttl: Option<Duration>,
     /// The kubelet's image credential providers, which issue the passwords of the node's cloud role
     /// (the node identity).
@@ -67,7 +67,8 @@ pub struct ProxySettings {
     /// The cluster's secrets, from which the keys that hash and encrypt credentials are derived.
     /// There is at least one.
     pub secrets: Vec<Redacted<Vec<u8>>>,
-    /// The key that encrypts the credentials which clients carry in URLs (`identify::sealed_urls`).
+    /// The key that seals a client's credentials into a blob's URL, for clients such as ollama that
+    /// request the blob's ranges without credentials (`identify::sealed_urls`).
     pub sealed_url_key: [u8; 32],
     /// Shares the registry's grants for manifests among nodes. `None` if `manifest_ttl` is zero.
     pub grant_sharing: Option<GrantSharing>,
@@ -260,8 +261,8 @@ pub fn proxy(config: &Config) -> anyhow::Result<ProxySettings> {
             config.secrets.clone()
         },
         // Grants are shared under hashes of credentials, and the secret is the key of those hashes.
-        // An agent without a secret has no peers, so its hashes stay in the process, and an empty
-        // secret will do.
+        // An agent without a secret has no peers, so these hashes never leave the process. Their
+        // key then protects nothing, and may be empty.
         grant_sharing: GrantSharing::new(
             config.manifest_ttl,
             config.secrets.first().map_or(&[], |secret| secret.expose()),
@@ -358,6 +359,7 @@ mod tests {
                     Duration::from_secs(3600),
                     "{configured} {name}"
                 );
+                // Unlike `matches`, `is_allowed_by` limits a host without a port to 443 and 80.
                 assert!(
                     settings
                         .trusted_registries
@@ -409,9 +411,8 @@ mod tests {
     /// Returns the rules that are imported from the configuration of dfdaemon, the proxy of
     /// Dragonfly v1, another peer-to-peer distributor.
     fn rules_of(dfdaemon_yaml: &str) -> Rules {
-        let skips_file_and_address_checks = false;
-        let imported =
-            dfdaemon::import("d.yml", dfdaemon_yaml, skips_file_and_address_checks).unwrap();
+        let skips_checks_of_this_host = false;
+        let imported = dfdaemon::import("d.yml", dfdaemon_yaml, skips_checks_of_this_host).unwrap();
         Rules::new(&proxy(&parse(&imported.yaml).unwrap()).unwrap().rules)
     }
 
@@ -428,6 +429,8 @@ mod tests {
     "#;
         let rules = rules_of(text);
         let blob = format!("blobs/sha256:{}", "ab".repeat(32));
+        // A matching rule lets the swarm serve any file, whereas `SWARM` alone covers only a
+        // registry's content.
         let swarm = RuleDecision {
             shares_files: true,
             use_https: true,
@@ -469,6 +472,7 @@ mod tests {
             "registry_mirror: {remote: 'http://10.0.0.1:5000'}",
         ] {
             let rules = rules_of(text);
+            // The import adds a `direct` rule for all URLs, which counts as the operator's choice.
             let expected = RuleDecision {
                 operator_excludes_swarm: true,
                 ..RuleDecision::UNMATCHED

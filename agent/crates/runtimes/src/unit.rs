@@ -25,7 +25,8 @@ pub(super) struct EnvironmentValue {
 #[derive(Debug, Default)]
 pub(super) struct SystemdUnit {
     environment: BTreeMap<String, EnvironmentValue>,
-    /// The words of each `ExecStart=`, before their variables are expanded.
+    /// The words of all `ExecStart=` lines after the last empty one, before their variables are
+    /// expanded.
     exec_start_words: Vec<String>,
 }
 

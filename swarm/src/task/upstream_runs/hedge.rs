@@ -40,10 +40,11 @@ impl Downloader {
             .collect();
         for id in runs_to_measure {
             let unrequested_piece_count = self.pieces_to_request().count();
-            // `may_replace_slow_sources` is false if the agent's own bandwidth limit may be what
-            // slows the run. `may_judge_silence` is false just after this node was frozen or
-            // starved of CPU, which makes a healthy run look slow too.
-            let may_hedge = self.upstream_runs.may_replace_slow_sources
+            // A healthy run also looks slow under the agent's own bandwidth limit, and just after
+            // this node was frozen or starved of CPU. `may_judge_silence` is false in the latter
+            // case.
+            let has_bandwidth_limit = !self.upstream_runs.may_replace_slow_sources;
+            let may_hedge = !has_bandwidth_limit
                 && self.upstream_runs.policy.may_request(now)
                 && self.may_judge_silence(now)
                 && self
@@ -110,7 +111,8 @@ impl Downloader {
                 {
                     hedge.lease = lease;
                     hedge.purpose = purpose;
-                    // The flag causes a report to the home, and that report renews the lease.
+                    // The hedge may have no piece yet. The flag is set anyway, because it causes a
+                    // report to the home, and that report renews the lease.
                     hedge.has_unreported_pieces = true;
                     slow_id
                 }

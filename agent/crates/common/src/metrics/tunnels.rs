@@ -1,6 +1,6 @@
 //! Records blind tunnels: `CONNECT` requests whose TLS the agent does not intercept, and which
 //! therefore bypass the swarm. That is expected for token services but a mistake for registries, so
-//! each host is logged once and its bytes are counted.
+//! each of the first `HOSTS_MAX` hosts is logged once and has its own count of bytes.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -15,7 +15,7 @@ use crate::lock::lock;
 /// together.
 const HOSTS_MAX: usize = 128;
 
-/// The name under which the hosts beyond `HOSTS_MAX` are counted.
+/// The name under which the hosts beyond `HOSTS_MAX` are counted, and logged once for all of them.
 const OTHERS: &str = "others";
 
 /// All blind tunnels since startup.

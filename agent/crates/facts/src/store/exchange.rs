@@ -80,7 +80,7 @@ struct RecentSurveys {
     subjects: BTreeMap<Subject, (Instant, bool)>,
 }
 
-/// A change that has not been sent to the homes yet. It has its own copy of the fact, which a full
+/// A change that has not been sent to the homes yet. It has its own copy of the fact, which the
 /// table may evict meanwhile.
 pub(super) struct FactChange {
     pub(super) before: Fact,
@@ -129,8 +129,8 @@ impl FactExchange {
         }
     }
 
-    /// Evicts facts if the table is full. `is_on_node` says whether this node has the blob or
-    /// manifest with the given digest.
+    /// Evicts facts if the table is over its limit. `is_on_node` says whether this node has the
+    /// blob or manifest with the given digest.
     ///
     /// Recently fetched facts are evicted last, because a request is about to read them from the
     /// table, for example to decide whether a hub's 404 revokes a grant.
@@ -276,8 +276,9 @@ impl FactExchange {
                 };
                 let is_known =
                     has_fact(subject) || overruled_subject.as_ref().is_some_and(has_fact);
-                // A server's rejection of a password is stored in any case, because it ends grants
-                // in other scopes.
+                // In the scope of a whole server, an `Access` fact says whether the server accepts
+                // a client's password. A rejection is stored in any case, because it ends grants in
+                // other scopes.
                 let is_about_password = subject.server_password_grantee(scope).is_some();
                 is_known || (is_about_password && fact.value().is_none())
             });

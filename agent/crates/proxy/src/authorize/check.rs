@@ -51,7 +51,7 @@ const FORWARDED_HEADERS: [HeaderName; 9] = [
 const BODY_CHECKSUM_HEADERS: [&str; 2] = ["content-md5", "content-digest"];
 
 /// The longest error message that a gateway is expected to send with status 200, in place of the
-/// content. A longer body counts as the content, unless its type is text or JSON.
+/// content. A longer body counts as the content, unless its type is text, JSON, HTML or XML.
 const GATEWAY_MESSAGE_BYTES_MAX: u64 = 64 * 1024;
 
 /// How long the agent reads a body to find out whether it is a gateway's error message. After that,
@@ -89,7 +89,9 @@ pub(super) async fn item(
     if !status.is_success() {
         let access_result = result_of_refusal(followed).await;
         // The check asks for the first byte, and perhaps only that `Range` header is refused. The
-        // client's own request is then forwarded, and gets the real response.
+        // client's own request is then forwarded, and gets the real response. A redirect, a 401, a
+        // 403 or a 404 normally says what the credentials may read. But a 403 may be about the
+        // range too, if a HEAD without that header succeeds.
         let may_be_about_range = !item.is_manifest
             && (access_result.refuses_only_this_request()
                 || status == StatusCode::FORBIDDEN && successful_head().await.is_some());
@@ -157,11 +159,12 @@ pub(crate) async fn file(
         let path = followed.last_url_on_requested_server.path().try_into();
         headers.extend(path.map(|path| (CONTENT_LOCATION, path)));
     }
+    let final_url = &followed.url;
     destination::write_to_headers(
         &mut headers,
         &request.url,
         &followed.last_url_on_requested_server,
-        &followed.url,
+        final_url,
     );
     match length {
         _ if has_content_encoding(&headers) => AccessResult::MustForward,
@@ -209,9 +212,12 @@ async fn send_check(
 }
 
 /// Returns whether a successful response is about the item itself. A gateway may refuse an unknown
-/// client with a 200 and a message. So if a response names no digest, a manifest needs a manifest's
-/// media type, and a blob of up to `GATEWAY_MESSAGE_BYTES_MAX` must have the right hash. If the
-/// check was a HEAD, such a blob is downloaded and hashed only if its media type is text or JSON.
+/// client with a 200 and a message. So if a response names no digest:
+/// - A manifest needs a manifest's media type.
+/// - A blob is rejected if its type is HTML or XML.
+/// - Any other blob over `GATEWAY_MESSAGE_BYTES_MAX` is accepted unless its type is text or JSON.
+/// - A shorter blob is downloaded and hashed if `by_get` is set, or if its type is text or JSON.
+///   Otherwise it is accepted.
 async fn is_item_content(
     upstream: &Upstream,
     request: &UpstreamRequest,
@@ -255,6 +261,7 @@ async fn is_item_content(
             hasher.update(&chunk);
             length += chunk.len() as u64;
         }
+        // The hasher also serves tasks without a digest, but a registry's item has one.
         Some(
             length > GATEWAY_MESSAGE_BYTES_MAX && !is_text
                 || hasher.matches_or_has_no_digest(&item.digest),

@@ -216,6 +216,7 @@ mod tests {
     use super::*;
     use crate::clients::activity::WatchedConnection;
 
+    /// With these limits, a client is idle while it is *stalled*: it leaves its response unread.
     const LIMITS: ConnectionLimits = ConnectionLimits {
         slots: 8,
         slots_per_address: 6,
@@ -310,7 +311,11 @@ mod tests {
             (port.next_eviction().await, port.next_eviction().await),
             (5, 2)
         );
-        assert_eq!(start.elapsed().as_secs(), 3620, "both are evicted at once");
+        assert_eq!(
+            start.elapsed().as_secs(),
+            3620,
+            "both are evicted without delay"
+        );
         assert_eq!(port.served(), [0, 1, 3, 4, 6, 7, 8, 9]);
         // None of the served clients is stalled now, so client 10 waits until one stalls.
         port.enqueue("127.0.0.1", 10..11);

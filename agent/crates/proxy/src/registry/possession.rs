@@ -67,11 +67,11 @@ const RETRY_DELAYS_S: [u64; 4] = [5, 15, 60, 300];
 
 /// How long the other nodes leave a layer to the node that has begun an attempt. If that node's
 /// download takes longer, they make attempts too, and share the download through the swarm.
-const ATTEMPT_INTERVAL: Duration = Duration::from_secs(4);
+const ATTEMPT_CLAIM_TTL: Duration = Duration::from_secs(4);
 
 /// How long the other nodes leave a trusted registry's layer to the node that downloads it. It is
 /// long, because no fact tells them when the download has succeeded.
-const TRUSTED_DOWNLOAD_INTERVAL: Duration = Duration::from_secs(3600);
+const TRUSTED_DOWNLOAD_CLAIM_TTL: Duration = Duration::from_secs(3600);
 
 /// The number of *samples*, which are the ranges that are compared with a copy, and the length of
 /// each.
@@ -92,7 +92,7 @@ const REMOTE_COPIES_MAX: usize = 3;
 const PLATFORMS_MAX: usize = 64;
 
 /// Starts to get the proofs that are missing for a manifest which the registry has just allowed the
-/// client to read.
+/// client to read, by tag or by digest.
 pub(super) fn prove_skipped_layers(request: &RegistryRequest<'_>, manifest: ResolvedTag) {
     let client_request = request.client_request;
     let Some(images) = request.state.images.clone() else {
@@ -146,7 +146,8 @@ struct Prover {
     authorizer: Arc<Authorizer>,
     upstream: Arc<Upstream>,
     blobs: Arc<dyn BlobProvider>,
-    /// The homes through which a [`ClusterJob`] chooses one node for each attempt.
+    /// The homes through which a [`ClusterJob`] chooses one node for each attempt. It does so by
+    /// resolving a made-up tag.
     homes: Arc<dyn TagHomes>,
     /// The blobs whose proof this node is working on, or whose attempt has recently ended with
     /// [`Attempt::Done`].
@@ -233,7 +234,7 @@ impl Prover {
         }
         let job_name = format!("(skipped) {}", blob.digest);
         let job = ClusterJob::new(self.homes.clone(), &self.repository, &job_name);
-        if !job.try_claim(TRUSTED_DOWNLOAD_INTERVAL).await {
+        if !job.try_claim(TRUSTED_DOWNLOAD_CLAIM_TTL).await {
             return;
         }
         for delay in [0].into_iter().chain(RETRY_DELAYS_S) {
@@ -258,6 +259,8 @@ impl Prover {
             .iter()
             .filter(|copy| copy.is_complete_locally)
             .peekable();
+        // `outside_repository` also lists the task that the digest alone names. For a trusted
+        // registry, that is the repository's own task.
         local_copies.peek().is_some()
             && local_copies.all(|copy| Some(copy.task) != self.own_task(content))
     }
@@ -339,7 +342,7 @@ impl Prover {
         };
         let job_name = format!("(possession) {place} {}", blob.digest);
         let job = ClusterJob::new(self.homes.clone(), &self.repository, &job_name);
-        if !job.try_claim(ATTEMPT_INTERVAL).await {
+        if !job.try_claim(ATTEMPT_CLAIM_TTL).await {
             return Attempt::Retry;
         }
         self.prove(blob, &copies).await

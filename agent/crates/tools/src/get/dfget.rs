@@ -226,10 +226,13 @@ impl DfgetCode {
 }
 
 /// Returns the number that v1 prints as `reason:`, which says why the download has bypassed the
-/// peers. The number is 0 if an agent served the file, whether as a proxy or at its endpoint `/hf`.
+/// peers. `bypass` says why this command has not used the agent as its proxy, and is `None` if it
+/// has.
 fn reason_code(bypass: Option<BypassReason>) -> u32 {
     match bypass {
-        None | Some(BypassReason::Endpoint) => 0,
+        None => 0,
+        // The URL is at an agent's endpoint `/hf`, so an agent serves the file all the same.
+        Some(BypassReason::Endpoint) => 0,
         // The agent was unreachable, or sent no response in time.
         Some(BypassReason::Unreached) => 1,
         // The agent's file had the wrong hash or length.
@@ -407,7 +410,8 @@ impl Dfget {
             reason: 0,
             message: format!("{error:#}"),
         };
-        // A model's URL may change here, to point at the hub that the agent is configured to use.
+        // `--url` may also name a model (`hf://`). Unless the user has set `HF_ENDPOINT`, the model
+        // comes from the hub that the agent is configured to use.
         let source = source.with_agent_hub_as_default(&self.options.agent).await;
         let source = &source.map_err(setup_error)?;
         let mut context =

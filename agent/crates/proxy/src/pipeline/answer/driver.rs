@@ -41,6 +41,7 @@ pub(super) enum FailoverResult {
 /// The result of [`Action::LookUpStale`] or [`Action::ServeStale`]. These actions list
 /// *candidates*, the routes whose stale responses may be used. `None` means that none has one.
 enum StaleResult {
+    /// The kind is either content, or a step of signing in: a challenge or a token.
     LookedUp(Option<StaleKind>),
     Served(Option<(Arc<ClientRequest>, Box<Outcome>)>),
 }
@@ -82,7 +83,7 @@ impl FailoverDriver<'_> {
             while let Some(action) = actions.pop_front() {
                 match action {
                     Action::Send(route) => attempts.push(self.send(route)),
-                    Action::Probe(suspicion) => monitor.probe_until_responsive(&suspicion),
+                    Action::Probe(suspect) => monitor.probe_until_responsive(&suspect),
                     Action::LookUpStale(candidates) => {
                         pending_stale_action = Some(self.look_up_stale(candidates));
                     }
@@ -104,8 +105,7 @@ impl FailoverDriver<'_> {
                 biased;
                 Some(Attempt { request, result }) = attempts.next() => match result {
                     Err(failure) if failure.may_be_outage() => {
-                        // The failure is recorded in the request's `notes`, where the code that
-                        // finds and serves a stale response reads it.
+                        // The code that finds and serves a stale response reads these two flags.
                         request.notes.has_seen_outage_error.store(true, Ordering::Relaxed);
                         let summary = summarize_for_failover(&failure);
                         let is_rate_limited = &request.notes.is_rate_limited;
