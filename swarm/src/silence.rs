@@ -23,7 +23,8 @@ const PEERS_MAX: usize = 256;
 /// timeouts.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct SilenceEstimator {
-    /// The longest gap of each peer in the current window, which lasts [`times::FORGET_AFTER`].
+    /// The longest gap of each peer in the current window. [`Self::record_gap`] starts a new window
+    /// once this one is [`times::FORGET_AFTER`] old.
     recent: BTreeMap<NodeId, Duration>,
     /// The longest gap of each peer in the previous window, so that a new window does not forget
     /// all gaps at once.
@@ -52,9 +53,8 @@ impl SilenceEstimator {
         }
         let longest_so_far = self.recent.get(&peer).copied().unwrap_or_default();
         let is_full = longest_so_far.is_zero() && self.recent.len() >= PEERS_MAX;
-        // A gap below `PULSE`, the interval of the checks for silence, is normal. A gap above
-        // `GONE` means a stalled peer rather than congestion, and all work with that peer has been
-        // abandoned by then.
+        // A gap below `PULSE` is normal. A gap above `GONE` means a stalled peer rather than
+        // congestion, and all work with that peer has been abandoned by then.
         if gap < times::PULSE || gap > times::GONE || gap <= longest_so_far || is_full {
             return has_window_ended;
         }
@@ -70,7 +70,8 @@ impl SilenceEstimator {
         self.timed_out.entry(peer).or_insert(last_seen);
     }
 
-    /// Returns the peers that have timed out, and have neither responded nor been pruned since.
+    /// Returns the peers that have timed out and not responded since. Those that have been silent
+    /// for longer than `times::GONE` are left out once [`Self::prune`] has run.
     pub(crate) fn timed_out(&self) -> impl Iterator<Item = NodeId> {
         self.timed_out.keys().copied()
     }

@@ -1,10 +1,11 @@
 //! The upload scheduler. It limits concurrent uploads, orders turns and suggests a piece with each
 //! turn.
 //!
-//! A *turn* is this node's permission for a peer to download one batch of pieces now. A peer queues
-//! for a task and picks a piece only when its turn comes. By then it knows what it still lacks, and
-//! meanwhile it is free to get any piece from a member that is less busy. With the turn, this node
-//! *suggests* a piece that other members probably lack. The peer may choose another.
+//! A *turn* is this node's permission for a peer to download one piece now, or a batch of
+//! consecutive pieces that starts with that piece. A peer queues for a task and picks a piece only
+//! when its turn comes. By then it knows what it still lacks, and meanwhile it is free to get any
+//! piece from a member that is less busy. With the turn, this node *suggests* a piece that other
+//! members probably lack. The peer may choose another.
 //!
 //! Tasks are served round-robin. Within a task, the peer with the fewest pieces goes first.
 //! Ordering by need across all tasks would let an image's last layers, which have barely started,
@@ -13,7 +14,7 @@
 //! order, the upstream sends 1.02 to 1.04 copies of the image, instead of 1.00 to 1.01.
 //!
 //! The number of concurrent uploads depends on the uplink (the module `slots`) and on the
-//! round-trip time (the module `latency`).
+//! round-trip time, which `crate::latency` estimates from how long peers take to respond to a turn.
 
 mod slots;
 
@@ -90,7 +91,7 @@ pub struct Uploads {
     /// The number of pieces served, per task and peer.
     served_pieces: BTreeMap<(TaskId, NodeId), u32>,
     /// Suggestion state for requested tasks that this node is not pulling.
-    suggestions: BTreeMap<TaskId, Suggestions>,
+    suggestions: BTreeMap<TaskId, SuggestionRounds>,
     slots: UploadSlots,
     latency: LatencyEstimator,
     /// Limit on concurrent uploads of a blob's first piece ([`Tuning::first_piece_uploads`]).
@@ -103,9 +104,9 @@ struct UploadRequest {
     peer: NodeId,
     /// The number of pieces that the peer holds. Fewer means higher priority.
     peer_piece_count: u32,
-    /// The piece that was suggested to the peer, or that it chose.
+    /// The piece that was suggested to the peer, or the first piece of the batch that it chose.
     piece: Option<PieceIndex>,
-    /// An upper bound on the size of the chosen piece, or zero until the peer has chosen.
+    /// An upper bound on the size of one chosen piece, or zero until the peer has chosen.
     piece_bytes: u32,
     state: UploadState,
 }
@@ -219,7 +220,7 @@ impl Uploads {
     /// Returns the piece to suggest with a turn, for a task that this node is not pulling. The
     /// stored pieces are suggested in ascending order, and one pass through them is a *round*. A
     /// piece leaves the round once a peer has taken it, or has *skipped* it by choosing another
-    /// piece (see `Suggestions::record_choice`).
+    /// piece (see `SuggestionRounds::record_choice`).
     pub fn suggest(&mut self, ticket: TurnTicket, stored_pieces: &Bitmap) -> Option<PieceIndex> {
         let task = self.requests.get(&ticket)?.task;
         // A peer that has not chosen yet may take a batch that starts at its suggested piece, so no
@@ -239,11 +240,14 @@ impl Uploads {
             .filter_map(pieces_in_flight_for)
             .flatten()
             .collect();
-        let suggestion = self.suggestions.entry(task).or_insert_with(|| Suggestions {
-            remaining: stored_pieces.clone(),
-            has_completed_round: false,
-            batch_size: 1,
-        });
+        let suggestion = self
+            .suggestions
+            .entry(task)
+            .or_insert_with(|| SuggestionRounds {
+                remaining: stored_pieces.clone(),
+                has_completed_round: false,
+                batch_size: 1,
+            });
         if suggestion.remaining.is_empty() {
             suggestion.remaining = stored_pieces.clone();
         }
@@ -258,7 +262,7 @@ impl Uploads {
     /// Whether `piece` should be left out of a batch that starts at `first`, because another peer
     /// can pass it on. That applies if the batch starts at the turn's suggested piece and `piece`
     /// has already left the round. It also applies if a whole round has ended and other peers have
-    /// requests for the task.
+    /// requests for the task. Call this before [`Self::take_turn`].
     #[must_use]
     pub fn can_other_peer_pass_on(
         &self,
@@ -294,8 +298,8 @@ impl Uploads {
     }
 
     /// Records that an upload of `bytes` completed in `duration`. Call this before
-    /// [`Self::finish`]. `download_rate` is in bytes per second and comes from
-    /// [`crate::download_slots`].
+    /// [`Self::finish`]. `download_rate` is this node's own, in bytes per second, from
+    /// [`crate::download_slots`]. If the uploads are much slower than that, they get fewer slots.
     pub fn record_upload(&mut self, bytes: u32, duration: Duration, download_rate: Option<u64>) {
         let active_count = self.active();
         self.latency.record_upload(duration, active_count);
@@ -422,8 +426,9 @@ impl Uploads {
                 .suggestions
                 .get(&request.task)
                 .is_some_and(|suggestion| suggestion.has_completed_round);
-            // Other tasks get `PIECES_SERVED_AHEAD_MAX` turns first. That is the number of pieces
-            // that a waiting peer expects a sender to serve to others at most.
+            // Other tasks get `PIECES_SERVED_AHEAD_MAX` turns first. The timeouts with which a
+            // waiting peer detects a withheld piece allow for that many pieces to be served to
+            // others.
             let penalty = if has_completed_round {
                 u64::from(PIECES_SERVED_AHEAD_MAX)
             } else {
@@ -512,7 +517,7 @@ impl UnsharedPieces {
 
 /// Suggestion state for a task that this node is not pulling.
 #[derive(Debug)]
-struct Suggestions {
+struct SuggestionRounds {
     /// Pieces that no peer has taken in the current round. A new round begins when none is left.
     remaining: Bitmap,
     /// Whether a round has ended, so that every piece has been taken or skipped at least once.
@@ -521,7 +526,7 @@ struct Suggestions {
     batch_size: u32,
 }
 
-impl Suggestions {
+impl SuggestionRounds {
     /// Removes the pieces of `batch` from the round. Also removes the pieces that the peer has
     /// skipped, because other members supply those. They are the suggested piece, and any between
     /// it and the start of `batch`.

@@ -13,8 +13,9 @@ pub struct Certificates {
     /// The validity period of each certificate in the configuration.
     periods: Vec<CertificateValidity>,
     /// The container runtimes have copies of the CA with which the agent intercepts TLS
-    /// (`hijack.cert`). These are the validity periods of the copies that differ from that CA.
-    outdated_ca_copies: Vec<CertificateValidity>,
+    /// (`hijack.cert`). These are the validity periods of the copies that differ from that CA. Like
+    /// any certificate, such a copy is reported only if it is invalid or expires soon.
+    differing_ca_copies: Vec<CertificateValidity>,
     /// The cause and the remedy, if the name constraints of the agent's CA exclude some hosts whose
     /// TLS is to be intercepted.
     unsignable_hosts_problem: Option<String>,
@@ -31,7 +32,7 @@ impl Certificates {
         // A warning names the configuration key of its certificate. A copy has no such key, so its
         // warning shows this text instead.
         let setting = "the runtime's copy of hijack.cert, from `darter node configure`";
-        let outdated = possible_ca_copy_paths(config)
+        let differing = possible_ca_copy_paths(config)
             .into_iter()
             .filter_map(|file| {
                 let copy = read_ca_certificates(&file).ok()?;
@@ -42,12 +43,12 @@ impl Certificates {
             });
         Self {
             periods,
-            outdated_ca_copies: outdated.collect(),
+            differing_ca_copies: differing.collect(),
             unsignable_hosts_problem: config.hijack.unsignable_hosts_problem(),
         }
     }
 
-    /// Returns the health check's result, or `None` if all certificates are in order. `Ok` has a
+    /// Returns the health check's result, or `None` if there is nothing to report. `Ok` has a
     /// warning, with which the check still passes. `Err` has the text of a failure.
     pub(super) fn warning_or_failure(&self) -> Option<Result<String, String>> {
         let expiry = self.check_expiry();
@@ -57,16 +58,16 @@ impl Certificates {
         }
     }
 
-    /// Returns `None` if all certificates are valid and none expires soon. Returns `Err` if one is
-    /// not valid now, or is so close to its expiry that its replacement is overdue. Otherwise
-    /// returns `Ok` with a warning.
+    /// Returns `None` if all certificates are valid and none expires within 30 days. Returns `Err`
+    /// if one is not valid now, or is so close to its expiry that its replacement is overdue (14
+    /// days, or less for a short-lived certificate). Otherwise returns `Ok` with a warning.
     fn check_expiry(&self) -> Option<Result<String, String>> {
         let now = validity::unix_seconds_now();
         let has_warning = |period: &CertificateValidity| period.warning(now).is_some();
         // The copies are read again, because `darter node configure` replaces them without a
         // restart of the agent.
         let copies = self
-            .outdated_ca_copies
+            .differing_ca_copies
             .iter()
             .filter(|copy| has_warning(copy));
         let copies = copies.filter_map(|copy| {
@@ -108,7 +109,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_host_that_the_ca_excludes_is_tunnelled_and_fails_the_check() -> anyhow::Result<()> {
+    fn a_host_that_the_ca_excludes_is_not_intercepted_and_fails_the_check() -> anyhow::Result<()> {
         let directory = tempfile::tempdir()?;
         let [cert, key, config_file] =
             ["ca.crt", "ca.key", "config.yaml"].map(|name| directory.path().join(name));

@@ -31,21 +31,21 @@ const READ_BYTES: u64 = 1 << 20;
 /// Deletes the old revisions that are due, and updates the held folders' disk usage in the node's
 /// status.
 pub(super) async fn sweep_old_revisions(context: &HoldContext) {
-    let space = match context.run_disk_work(|disk| Ok(disk.sweep()?)).await {
-        Ok(space) => space,
+    let usage = match context.run_disk_work(|disk| Ok(disk.sweep()?)).await {
+        Ok(usage) => usage,
         Err(error) => return tracing::warn!(%error, "old revisions cannot be deleted"),
     };
-    let earlier_space = context.status.replace_space(space.clone());
-    if space.bytes < earlier_space.bytes {
+    let earlier_usage = context.status.replace_space(usage.clone());
+    if usage.bytes < earlier_usage.bytes {
         // The cache has a sweep of its own, in which it forgets the blobs that it served from the
         // deleted files.
         context.preheats.store.sweep().await;
     }
     // `mounted` names the entries with an old revision that is mounted, and `unknown` those with an
-    // old revision whose use the agent cannot see. The disk usage is logged only when either set
-    // has changed.
-    if (&space.mounted, &space.unknown) != (&earlier_space.mounted, &earlier_space.unknown) {
-        tracing::info!("{space}");
+    // old revision of which the agent cannot tell whether it is in use. The disk usage is logged
+    // only when either set has changed.
+    if (&usage.mounted, &usage.unknown) != (&earlier_usage.mounted, &earlier_usage.unknown) {
+        tracing::info!("{usage}");
     }
 }
 
@@ -64,7 +64,7 @@ pub(super) async fn keep_scrubbing(context: &HoldContext, interval: Option<Durat
     let Some(interval) = interval else {
         return std::future::pending().await;
     };
-    // The folders are read at as many bytes per second as the cache's own scrub reads its blobs.
+    // The rate equals that of the cache's own scrub, but the two limits are independent.
     let limit = RateLimit::with_shared_rate(Arc::new(AtomicU64::new(SCRUB_BYTES_PER_SECOND)));
     loop {
         sleep(interval).await;
@@ -77,6 +77,8 @@ pub(super) async fn keep_scrubbing(context: &HoldContext, interval: Option<Durat
 async fn scrub(context: &HoldContext, limit: &RateLimit) -> Result<(), DiskError> {
     let files_by_key = context.run_disk_work(|disk| {
         let mut files_by_key = BTreeMap::<String, Vec<HeldFile>>::new();
+        // An entry's *record* lists what has been fetched for it. Files that are in the cache have
+        // no key, and are left to the cache's own scrub.
         for record in disk
             .entry_names()?
             .iter()

@@ -79,8 +79,8 @@ pub struct PreheatRequest {
     /// node's.
     #[serde(default)]
     pub platform: Option<String>,
-    /// The target nodes: `all`, a number of nodes, `zone=NAME` or a label selector. Defaults to
-    /// this node only.
+    /// The target nodes: `all`, a number of nodes, `zone=NAME` or a label selector. This node is
+    /// always a target, and a number includes it. Defaults to this node only.
     #[serde(default)]
     pub nodes: Option<String>,
     /// The number of nodes that keep the image pinned until `darter images --release`.
@@ -214,10 +214,10 @@ impl PreheatSource {
     }
 }
 
-/// Makes the preheats of the same content send their commands to other nodes one at a time.
-/// Otherwise many preheats with different credentials would use up the streams that a member
-/// accepts, and fill that member's queue of images to unpack. No preheat waits for its upstream
-/// while it holds one of these locks.
+/// The locks that the preheats with the same `content_id` share, so that they send their commands
+/// to other nodes one at a time. Otherwise many preheats with different credentials would exhaust a
+/// member's limit on concurrent streams, and fill that member's queue of images to unpack. No
+/// preheat waits for its upstream while it holds one of these locks.
 #[derive(Default)]
 pub(crate) struct PreheatQueues {
     /// Held while other members are told to fetch the content.
@@ -264,6 +264,8 @@ impl PreheatJob {
         let patterns = request.patterns()?;
         let source = match request.kind {
             PreheatKind::Image => {
+                // The cluster treats HTTP and HTTPS as two registries. So a URL at the registry
+                // that the agent mirrors by default gets the scheme configured for it.
                 let url = context.proxy.with_mirror_scheme(url()?);
                 if !RegistryPath::parse(url.path()).is_some_and(|path| path.is_manifest()) {
                     return Err("url is not a manifest URL: .../v2/NAME/manifests/TAG".into());
@@ -417,6 +419,7 @@ impl PreheatJob {
             // those nodes.
             Err(error) => return others_fetch_result.and(Err(error)),
         };
+        // `progress` now shows this node and these members as waiting to unpack.
         let nodes = unpack::list_nodes_as_waiting(
             context.member_names.as_deref(),
             &context.node_name,
@@ -456,8 +459,8 @@ impl PreheatJob {
         tasks: &[(TaskId, u64)],
         progress: &PreheatProgress,
     ) -> (Vec<Member>, Result<(), FetchError>) {
-        // `select_peers` derives its choice of members from the ID of one task. The smallest ID is
-        // used, so that the choice does not depend on the order of the downloads.
+        // For a number of nodes, `select_peers` ranks the members by the ID of one task. The
+        // smallest ID is used, so that the choice does not depend on the order of the downloads.
         let Some((smallest_task, _)) = tasks.iter().min() else {
             return (
                 Vec::new(),
@@ -490,19 +493,20 @@ impl PreheatJob {
                     .await,
             );
         }
-        let report =
+        // A member that restarts meanwhile is replaced in `members` by its successor.
+        let fetch_outcome =
             members::command_to_fetch(commander, reports, &mut members, &tasks, on_done).await;
         if let Some(name) = &name {
             images.share_facts(name, members.clone()).await;
         }
-        if report.failed.is_empty() {
+        if fetch_outcome.failed.is_empty() {
             return (members, Ok(()));
         }
-        members.retain(|member| !report.failed.contains(&member.peer_address));
+        members.retain(|member| !fetch_outcome.failed.contains(&member.peer_address));
         let error = FetchError::NotOnAllNodes {
-            done: report.done_count + 1,
+            done: fetch_outcome.done_count + 1,
             wanted: node_count,
-            missing: describe_failures(&report),
+            missing: describe_failures(&fetch_outcome),
         };
         (members, Err(error))
     }

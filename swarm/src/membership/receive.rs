@@ -27,9 +27,9 @@ impl Membership {
     /// Handles a received datagram. `from` is used only as a return address, never as an identity.
     ///
     /// # Errors
-    /// Returns why the datagram was dropped in whole or in part. The error may also concern an
-    /// earlier datagram. The module `seal` queues a new sender's datagrams until the sender has
-    /// proven that they are not replays, and this datagram may be that proof.
+    /// Returns why an invalid datagram was dropped. The error may also concern an earlier datagram:
+    /// the module `seal` queues a new sender's datagrams until the sender has proven that they are
+    /// not replays, and this datagram may be that proof.
     pub fn handle_datagram(
         &mut self,
         from: SocketAddr,
@@ -62,6 +62,8 @@ impl Membership {
     ) -> Result<(), DropReason> {
         match self.datagrams.unseal(datagram, now, &mut self.rng) {
             OpenOutcome::Deliver(plaintexts) => {
+                // Gossip falls back from UDP to TCP. `fallback` remembers the transport of each
+                // arrival, so that replies use the same one.
                 self.datagrams.fallback.record_arrival(from, transport);
                 let mut result = Ok(());
                 for plaintext in plaintexts {
@@ -105,11 +107,13 @@ impl Membership {
         self.accepted_events.set_congested(congested);
         let mut after_header = plaintext;
         let header: Header<SwimIdentity> = PostcardCodec.decode_header(&mut after_header).ok()?;
-        let sender = foca::Identity::addr(&header.src);
+        let advertised_address = foca::Identity::addr(&header.src);
         let fallback = &mut self.datagrams.fallback;
-        fallback.record_message(sender, &header.message, now);
+        fallback.record_message(advertised_address, &header.message, now);
+        // If this node lacks the family of the address that the sender advertises, it contacts the
+        // sender at `from` instead.
         if fallback.last_datagram_came_over_udp() {
-            self.paths.record_source(sender, from);
+            self.paths.record_source(advertised_address, from);
         }
         // This node may lack IPv4 or IPv6, and then cannot reach the members that use only that
         // family. foca must not learn of them, because it would probe them and then declare them
@@ -128,10 +132,10 @@ impl Membership {
         // then tell the sender that it is considered dead, which makes the sender rejoin with a new
         // epoch. The sender must first learn the epoch that it has to exceed.
         self.send_epoch(from, &header.src);
-        // An announcement, which is SWIM's request to join, may need its destination corrected. It
-        // consists only of a header, so a message with further bytes is not an announcement.
+        // An `Announce`, which is foca's request to join, may need its destination corrected. It
+        // consists only of a header, so a message with further bytes is not an `Announce`.
         let readdressed = if after_header.is_empty() {
-            self.readdress_announcement(header)
+            self.readdress_join_request(header)
         } else {
             None
         };
@@ -202,12 +206,12 @@ impl Membership {
             .collect()
     }
 
-    /// If `header` is that of an announcement whose destination is only an address, and not a
-    /// member's identity, returns the encoded announcement with this member as its destination. A
+    /// If `header` is that of an `Announce` whose destination is only an address, and not a
+    /// member's identity, returns the encoded message with this member as its destination. A
     /// newcomer may know this member by another address than the advertised one, such as a
-    /// service's address or one of the other address family, and foca 2.0 would ignore such an
-    /// announcement (`Foca::accept_payload`).
-    fn readdress_announcement(&self, mut header: Header<SwimIdentity>) -> Option<Vec<u8>> {
+    /// service's address or one of the other address family, and foca 2.0 would ignore such a
+    /// message (`Foca::accept_payload`).
+    fn readdress_join_request(&self, mut header: Header<SwimIdentity>) -> Option<Vec<u8>> {
         if header.message != Message::Announce || !header.dst.is_address_only() {
             return None;
         }
@@ -219,8 +223,8 @@ impl Membership {
 
     /// If another member with a higher epoch is known at the address of `sender`, sends that
     /// member's entry, so that `sender` learns which epoch to exceed. Until then, foca 2.0 takes
-    /// `sender` for an earlier process and ignores it. But epochs come from the clock, so `sender`
-    /// may in fact be the later process, on a node whose clock was set back.
+    /// `sender` for an earlier process, and does not accept it as a member. But epochs come from
+    /// the clock, so `sender` may in fact be the later process, on a node whose clock was set back.
     fn send_epoch(&mut self, to: SocketAddr, sender: &SwimIdentity) {
         let at_address = |known: &&foca::Member<SwimIdentity>| {
             foca::Identity::addr(known.id()) == foca::Identity::addr(sender)

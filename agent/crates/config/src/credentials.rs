@@ -11,9 +11,10 @@ use super::types::TlsIdentity;
 use super::validity::CertificateValidity;
 
 impl Config {
-    /// Returns the files of secrets, tokens, certificates, keys and CAs that an agent reads only at
-    /// its start, and whose change therefore needs a reload. A path need not exist. It can be a
-    /// symbolic link, or a directory, which stands for all files in it.
+    /// Returns the files of secrets, tokens, certificates, keys and CAs that an agent reads along
+    /// with its configuration. It watches them, because a change takes effect only through a
+    /// reload. A path need not exist. It can be a symbolic link, or a directory, which stands for
+    /// all files in it.
     #[must_use]
     pub fn credential_files(&self) -> Vec<PathBuf> {
         let mut files = system_ca_paths();
@@ -51,6 +52,8 @@ impl Config {
     /// *setting*, which is a configuration key or, for imported CAs, the text `adopted for SERVER`.
     #[must_use]
     pub fn certificate_validities(&self) -> Vec<CertificateValidity> {
+        // A chain's period ends with its earliest expiry, and that of a bundle of CAs with its
+        // latest.
         let mut periods = Vec::new();
         for (setting, identity) in self.tls_identities() {
             periods.extend(CertificateValidity::of_chain(
@@ -99,7 +102,7 @@ impl Config {
     /// Returns each certificate that the agent presents or signs with, and the name of the setting
     /// that configures it.
     fn tls_identities(&self) -> impl Iterator<Item = (String, &TlsIdentity)> {
-        let server_identities = [
+        let listener_and_ca_identities = [
             ("proxy.tls.cert".to_owned(), &self.proxy.tls),
             ("hijack.cert".to_owned(), &self.hijack.identity),
         ];
@@ -110,7 +113,9 @@ impl Config {
                 &registry.client_tls_identity,
             )
         });
-        let all = server_identities.into_iter().chain(client_identities);
+        let all = listener_and_ca_identities
+            .into_iter()
+            .chain(client_identities);
         all.filter_map(|(setting, identity)| Some((setting, identity.as_deref()?)))
     }
 }

@@ -21,7 +21,7 @@ pub enum ConfigLocation {
     Environment(String),
 }
 
-/// One problem.
+/// One error in a configuration. Warnings are not problems (see `Config::warnings`).
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Problem {
     /// The position of the value.

@@ -65,6 +65,7 @@ pub(crate) struct TaskFingerprint([u8; 8]);
 impl TaskFingerprint {
     pub(crate) fn of(task: &TaskId) -> Self {
         let mut hasher = blake3::Hasher::new();
+        // This digest is the task's whole ID, which need not be the digest of the content.
         match task.digest() {
             Digest::Sha256(bytes) => hasher.update(bytes),
             Digest::Sha512(bytes) => hasher.update(bytes),
@@ -75,13 +76,15 @@ impl TaskFingerprint {
     }
 }
 
-/// An image for which a node has all manifests and blobs of at least one platform.
+/// An image for which a node has all manifests and blobs of at least one platform. Only in a
+/// `KeepOrder` may it have no contents.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Image {
     pub(crate) name: ImageName,
-    /// When containerd assigned the name, or when the registry last confirmed it. In a `KeepOrder`
-    /// that an operator's command has given, it is the time of that command. Of two images with the
-    /// same name, the one with the later time replaces the other.
+    /// When containerd assigned the name or, for an image that is known from facts, when the
+    /// registry last confirmed it. In a `KeepOrder` that an operator's command has given, it is the
+    /// time of that command. Of two images with the same name, the one with the later time replaces
+    /// the other.
     pub(crate) named_at: SystemTime,
     /// Its manifests and blobs, starting with the *root*: the manifest or index that the name
     /// points to.
@@ -163,8 +166,9 @@ pub(crate) struct CopyDetails {
     /// The digest of each platform's manifest, with the platform's name. If a manifest has no
     /// platform, its digest stands in for the platform's name.
     pub(crate) manifests: BTreeMap<Digest, String>,
-    /// When the image got its name, if the repository is configured as `shared` and the node serves
-    /// the image to others.
+    /// When the image got its name, if the repository is configured as `shared`. It is `None` for
+    /// an image that the init container of the agent's pod has found in containerd, because the
+    /// node does not serve that image until a registry has confirmed it.
     pub(crate) named_at_if_shared: Option<SystemTime>,
 }
 

@@ -57,20 +57,22 @@ pub(crate) struct ClientRequest {
     /// The server that the agent contacts. It differs from `named_server` if a pull-through cache
     /// (`via`) or one of the operator's rules applies.
     pub(crate) contacted_server: Server,
-    /// Whether the contacted server is in the configuration. Only then does the agent believe the
-    /// server's claim to have a blob, and give the server's clients the cluster's copy of that blob
-    /// without further proof.
+    /// Whether the configuration names the contacted server, for example as a registry, as a host
+    /// to intercept, or as the target of a rule. Only then does the agent believe the server's
+    /// claim to have a blob, and give the server's clients the cluster's copy of that blob without
+    /// further proof.
     pub(crate) is_upstream_trusted: bool,
-    /// Whether the request's path lies below an endpoint's prefix.
+    /// Whether the request's path lies below an endpoint's prefix. Such a request never gets the
+    /// node's credentials.
     pub(crate) is_at_endpoint: bool,
     /// The request for the same item at the pull-through cache (`via`) in front of the named
     /// registry. Only a client that uses the agent as an HTTP proxy has one.
     pub(crate) pull_through_cache_request: Option<UpstreamRequest>,
-    /// Whether this is a request to a pull-through cache that is tried only if the registry is
-    /// unreachable. Otherwise the pull-through cache is tried first.
+    /// On a `ClientRequest` that itself goes to a pull-through cache: whether it is tried only if
+    /// the registry is unreachable, instead of before the registry.
     pub(crate) is_last_resort: bool,
-    /// Whether the client gets heartbeats, which are interim responses (`listener::heartbeat`),
-    /// while it waits for an S3 store's response.
+    /// Whether the client is to get heartbeats, which are interim responses
+    /// (`listener::heartbeat`), while it waits for an S3 store's response.
     pub(crate) has_heartbeats: bool,
     /// Whether the client reads in order to fill the cache, and so would rather wait for a slow
     /// disk than have the blob streamed without being stored.
@@ -111,7 +113,7 @@ pub(crate) struct RequestNotes {
     /// Whether the cluster has been asked for the manifest after such an error, and no node had it.
     /// The request then does not wait for the manifest again.
     pub(crate) cluster_lacks_manifest: AtomicBool,
-    /// The form in the body of a client's request for a token. It is saved here so that each
+    /// The form-encoded body of a client's request for a token. It is saved here so that each
     /// attempt can send it.
     pub(crate) token_form: OnceLock<Bytes>,
     /// The same request with the node identity's new password, if the registry has refused the
@@ -184,7 +186,7 @@ impl ClientRequest {
         self.cache_control.needs_revalidation
     }
 
-    /// Returns whether the last failed attempt has met a 429.
+    /// Returns whether the last error that indicated an outage was a 429.
     pub(crate) fn is_rate_limited(&self) -> bool {
         self.notes.is_rate_limited.load(Ordering::Relaxed)
     }
@@ -198,6 +200,8 @@ impl ClientRequest {
             self.quirks.has(Quirk::AlwaysSendsNoCache) && range == RangeRequest::Whole;
         Intent {
             is_open_ended: matches!(range, RangeRequest::One(RangeSpec::From(_, None))),
+            // Only a client that might append the range to earlier bytes without verifying the
+            // result counts as resuming.
             may_resume: matches!(range, RangeRequest::One(RangeSpec::From(..)))
                 && !self.quirks.has(Quirk::NeverMixesFileVersions),
             resumes_with_closed_range: self.quirks.has(Quirk::ResumesWithClosedRange),
@@ -234,8 +238,8 @@ impl ClientRequest {
     /// Returns whether the client's credentials were removed, because they are meant for another
     /// server.
     pub(crate) fn is_anonymized(&self) -> bool {
-        // `Credentials::Anonymous` also sends none of the client's credentials, but lets the agent
-        // get an anonymous token.
+        // `Credentials::Anonymous` does not mean that the client has sent no credentials. It is
+        // like `Withheld`, but lets the agent get an anonymous token.
         matches!(
             self.upstream_request.auth.credentials,
             Credentials::Withheld | Credentials::Anonymous
@@ -297,8 +301,8 @@ impl ClientRequest {
 }
 
 /// The description of a file beyond its URL. `darter get` sends it form-encoded in a header, as the
-/// parameters `filter`, `identifier` and `digest`. The filter may instead come from one of the
-/// operator's `rules`, and the digest from a package index's link.
+/// parameters `filter`, `identifier` and `digest`. Preheats send that header too. The filter may
+/// instead come from one of the operator's `rules`, and the digest from a package index's link.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct FileHints {
     /// Whether the client has sent the header of `darter get`.
@@ -307,7 +311,8 @@ pub(crate) struct FileHints {
     pub(crate) filter: Vec<String>,
     /// Whether `filter` equals the filter of the operator's rule for the URL (`identify::rules`).
     /// If no rule has a filter for the URL, the operator's filter is empty. This is `false` if
-    /// `darter get` has sent a different filter.
+    /// `darter get` has sent a different filter. The file's task is then shared only among clients
+    /// with the same filter.
     pub(crate) is_operator_filter: bool,
     /// A text that distinguishes files that have the same URL.
     pub(crate) identifier: String,

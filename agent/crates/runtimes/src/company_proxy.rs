@@ -11,8 +11,8 @@ use super::upstream::redacted_host_url;
 /// Returns a problem if the runtime uses an outbound proxy other than the agent.
 ///
 /// This does not check whether the agent has an outbound proxy too. `darter node configure` saves
-/// the problem in a file that the agent's health checks read. They show the problem only while the
-/// agent has no such proxy and a registry does not respond to it.
+/// the problem in a file that the agent's health checks read. They show the problem only under its
+/// `condition`: while the agent has no such proxy and gets no response from a registry.
 pub(super) fn find(setup: &RuntimeSetup<'_>) -> Option<Problem> {
     let unit_name = match setup.args.runtime {
         RuntimeKind::Containerd => {
@@ -20,8 +20,8 @@ pub(super) fn find(setup: &RuntimeSetup<'_>) -> Option<Problem> {
             containerd::restart_command(setup).strip_prefix("systemctl restart ")?
         }
         RuntimeKind::Crio => CRIO_SERVICE,
-        // If dockerd has a proxy other than the agent, the command fails anyway, in
-        // `refuse_other_proxy`.
+        // If dockerd has a proxy other than the agent, `darter node configure` fails anyway, in
+        // `proxy::refuse_other_proxy`.
         RuntimeKind::Docker => return None,
     };
     let unit = SystemdUnit::read(&setup.root, unit_name).ok()?;

@@ -15,11 +15,12 @@
 //! - `disk_latency` detects a disk that hangs or cannot keep up with the writes. `stream_only` then
 //!   lets readers continue without the disk.
 //! - `journal` is the format of a blob's *journal*, the file that has a *record* with the proof of
-//!   each stored piece. `memory` caches the pieces of incomplete blobs for a few seconds.
-//! - `read` streams the pieces out in order. `checks` remembers which ones are verified already.
-//! - `digest` advances the digest of the whole blob as its pieces arrive. `midstates` has the
-//!   states of SHA-256 with which the digest skips pieces that are hashed already, and
-//!   `midstate_slots` saves those states.
+//!   each stored piece. For a few seconds, `memory` caches the new pieces that went straight to the
+//!   disk instead of the write buffer.
+//! - `read` streams the pieces out in order. A piece on disk is verified again when it is read, and
+//!   `checks` remembers the result, so that not every read hashes it.
+//! - `digest` advances the digest of the whole blob as its pieces arrive. `midstates` lets it skip
+//!   a piece whose midstates are known, and `midstate_slots` saves the midstates in the journal.
 //! - `publish` moves a complete blob from `partial/` to `blobs/`. If the blob does not match its
 //!   digest, its files are discarded instead. Such a wrong blob is called *poisoned*.
 //! - `guarantees` records which member has vouched for a piece.
@@ -124,9 +125,9 @@ use darter_common::metrics::Metrics;
 /// error.
 const REMOVAL_BACKLOG: usize = 1024;
 
-/// The capacity of the cache of recently received pieces (see `memory`), which is separate from the
-/// write buffer. That cache also limits its number of pieces, so it reaches this size only with
-/// large pieces.
+/// The agent's value for `StoreSettings::piece_cache_bytes`: the capacity of the cache of recently
+/// received pieces (see `memory`), which is separate from the write buffer. That cache also limits
+/// its number of pieces, so it reaches this size only with large pieces.
 pub const RECENT_PIECE_CACHE_BYTES: u64 = 32 * 1024 * 1024;
 
 /// `Store::find` checks that a cached blob's files still exist only if the blob has been idle for
@@ -346,7 +347,8 @@ impl Store {
     pub fn sweep_at(&self, now: Instant) {
         self.context.piece_cache.sweep(now);
         self.context.buffers.free_idle_buffers();
-        // Unused partial blobs give back the space that they have reserved for missing pieces.
+        // Partial blobs that are not in use give back the space that they have reserved for missing
+        // pieces.
         self.trim_unused_reservations();
         let _disk = lock(&self.context.disk_lock);
         let disk_status = self.check_disk();
@@ -436,11 +438,11 @@ impl Store {
             let candidates = index.iter().filter_map(|(task, blob)| {
                 blob.with_state(|state| {
                     let is_in_cache = state.area != CacheArea::External;
-                    // External blobs take no space and are normally not evicted. But a task's id
-                    // may include the upstream that claims to have the digest (`TaskId::claimed`),
-                    // so a client can add any number of tasks for one of the runtime's files. Such
-                    // tasks must expire, or their number would have no bound. The blobs of held
-                    // files (those with a `held_file_offset`) do not expire.
+                    // External blobs take no space and are normally not evicted. But for an
+                    // untrusted upstream, a task's id names that upstream besides the digest
+                    // (`TaskId::claimed`), so a client can add any number of tasks for one of the
+                    // runtime's files. Such tasks must expire, or their number would have no bound.
+                    // The blobs of held files (those with a `held_file_offset`) do not expire.
                     let is_evictable = is_in_cache
                         || (blob.is_named_by_more_than_digest()
                             && state.held_file_offset.is_none());
@@ -448,7 +450,8 @@ impl Store {
                         return None;
                     }
                     // A blob is *provisional* until an upstream or a member has confirmed its
-                    // length. It takes no space until then.
+                    // length. It takes no space until then. A sweep evicts a worthless blob as soon
+                    // as it is not in use.
                     let is_worthless =
                         state.status() == BlobStatus::Poisoned || state.provisional_since.is_some();
                     let bytes = if is_in_cache && !is_worthless {
@@ -468,8 +471,8 @@ impl Store {
             });
             let mut candidate_list = Vec::with_capacity(index.len());
             candidate_list.extend(candidates);
-            // While this upper bound on the cache's size is within the limits, a new blob needs no
-            // scan of the index.
+            // The sum is exact now, and `record_growth` keeps it an upper bound. While the bound is
+            // within the limits, a new blob needs no scan of the index.
             self.used_bytes_upper_bound
                 .store(evict::sum_of_bytes(&candidate_list), Ordering::Relaxed);
             let chosen = choose(candidate_list);
@@ -499,6 +502,7 @@ impl Store {
         }
         blob.update_state(BlobState::mark_gone);
         blob.context.piece_cache.remove_blob(blob.id);
+        // This digest is the task's id, which need not be the digest of the content.
         if let Err(error) = self.context.directory.remove(area, blob.task().digest()) {
             tracing::warn!(task = %blob.task(), %error, "a file of the cache could not be removed");
         }

@@ -1,5 +1,5 @@
-//! Reads an upstream's error response, a *refusal*, into memory, so that it can be passed on to a
-//! client.
+//! Reads an upstream's error response into memory, so that it can be passed on to a client. Here a
+//! *refusal* is any such response, including a 429 or a 503.
 
 use std::time::Duration;
 

@@ -67,12 +67,14 @@ impl Upstream {
         ranges: &[Range<u64>],
     ) -> Option<Result<FollowedResponse, UpstreamError>> {
         let delegation = request.auth.delegation_for_token_refresh()?;
-        // `credential_hash` covers the expired token, so all requests with that token share one
-        // `TokenRefresh`.
+        // The request's own credentials are the expired token, and not the password behind it. So
+        // all requests with that token share one `TokenRefresh`.
         let refresh = self.accounts.get_or_create_token_refresh(AccountKey {
             registry: self.server_of(&request.url).ok()?,
             credentials: request.credential_hash(),
         });
+        // This copy lacks the client's token. The agent signs in with `delegation` when it sends
+        // the copy.
         let mut delegated_request = request.clone();
         delegated_request.delegate(delegation.clone());
         let mut attempt = pin!(maybe_done(self.attempt_refresh(

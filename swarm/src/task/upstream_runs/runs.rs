@@ -2,7 +2,7 @@
 //!
 //! A pull records its measurements of the upstream in `upstream_runs.sample`, from where the node
 //! collects them. `upstream_runs.advice` has what the node has learnt from the samples of all its
-//! pulls.
+//! pulls. The pull also updates that advice with its own estimate of the length of runs.
 
 use std::time::{Duration, Instant};
 
@@ -22,7 +22,7 @@ const USELESS_LEASE_RETRY: Duration = times::GONE;
 
 /// Replaces `USELESS_LEASE_RETRY` for a pull that wants only some ranges of its blob. Such a pull
 /// often gets useless leases, and a long delay after each would hold up its reader.
-const PARTIAL_READ_RETRY: Duration = times::PULSE;
+const USELESS_LEASE_RETRY_FOR_RANGES: Duration = times::PULSE;
 
 impl Downloader {
     /// Starts the run of a new lease and returns when to ask the home for the next lease.
@@ -44,7 +44,8 @@ impl Downloader {
             && let Some(span) = self.clamp_range(lease.pieces)
         {
             // `span` reaches from the lease's first piece to its last. Within it, the lease covers
-            // the ranges that this node has listed in its last PullPiece call.
+            // the `scattered_runs` that this node has asked for in its last PullPiece call. `link`
+            // is the pull's link to its home.
             let pieces =
                 scatter::leased_pieces(span, &self.link.pull_piece_calls.scattered_runs).collect();
             let actions = self
@@ -56,7 +57,7 @@ impl Downloader {
         let Some(pieces) = self.first_wanted_range(lease.pieces) else {
             self.upstream_runs.release_lease(home_and_lease);
             let delay = if self.is_partial_read() {
-                PARTIAL_READ_RETRY
+                USELESS_LEASE_RETRY_FOR_RANGES
             } else {
                 USELESS_LEASE_RETRY
             };
@@ -68,8 +69,8 @@ impl Downloader {
     }
 
     /// Adds a fetched piece to the measurements of the upstream. A pull without neighbours may ask
-    /// the home for its next lease (PullPiece) immediately, since it need not first upload its
-    /// fetched pieces to a peer.
+    /// the home for its next lease (PullPiece) immediately, since no fetched piece waits for a
+    /// neighbour to download it (see `prune_awaiting_upload`).
     pub(in crate::task) fn record_fetched(&mut self, run: RunId, piece: PieceIndex, now: Instant) {
         self.measure_run(run, now);
         self.upstream_runs.sample.bytes += u64::from(self.geometry.piece_length(piece));
@@ -126,10 +127,9 @@ impl Downloader {
                 && run.next_piece + run.credited_piece_count < run.pieces.end()
                 && run.is_wanted(self.pieces.unwanted())
             {
-                // A run without a lease, unless it is a hedge or a tail run, gets credit only while
-                // no home responds. It then gets credit even if no reader waits. This node asks no
-                // peer for a piece that a run covers, so the run's pieces would otherwise come from
-                // nowhere.
+                // Apart from hedges and tail runs, a run lacks a lease if `fallback` has started it
+                // while no home responded. It is paused while a home responds. Otherwise it must go
+                // on, because this node asks no peer for a piece that a run covers.
                 if run.lease.is_none() && !run.is_hedge_or_tail() && does_home_respond {
                     // The time without credit must not count as silence of the upstream.
                     run.last_active = now;
@@ -155,8 +155,9 @@ impl Downloader {
             // A former home gets no reports.
             let owes_no_report = !run.has_unreported_pieces
                 || run.lease.is_none_or(|(grantor, _)| Some(grantor) != home);
-            // If a new home's lease has shortened the run, the upstream's response is longer than
-            // the run, and must be stopped.
+            // After a change of home, the new home may have leased only the run's first pieces. The
+            // response is then longer than the run, and is stopped here. It then counts as `Exact`,
+            // so that it is stopped only once.
             if finished && run.extent == ResponseExtent::BeyondRun {
                 run.extent = ResponseExtent::Exact;
                 actions.push_back(Action::StopRun { run: *id });
@@ -180,14 +181,14 @@ impl Downloader {
     /// (`upstream_trial`), if the upstream has lost the trial by being slower. The run's pieces can
     /// then come from the peers, before a reader has to wait for them.
     fn drop_lost_trial(&mut self, now: Instant) {
-        let Some(last_piece) = self.take_lost_trial(now) else {
+        let Some(last_trial_piece) = self.take_lost_trial(now) else {
             return;
         };
         if let Some((&run, _)) = self
             .upstream_runs
             .runs
             .iter()
-            .find(|(_, run)| run.will_deliver(last_piece))
+            .find(|(_, run)| run.will_deliver(last_trial_piece))
         {
             self.upstream_runs.abandon(run);
             self.actions.push_back(Action::StopRun { run });
@@ -212,9 +213,13 @@ impl Downloader {
             .collect();
         for run in dead {
             tracing::debug!(task = %self.id, ?run, "the registry is silent");
-            let has_other_credentials = false;
-            self.upstream_runs
-                .record_failure(run, ErrorClass::Down, has_other_credentials, now);
+            let retries_with_other_credentials = false;
+            self.upstream_runs.record_failure(
+                run,
+                ErrorClass::Down,
+                retries_with_other_credentials,
+                now,
+            );
             self.actions.push_back(Action::StopRun { run });
         }
     }

@@ -12,7 +12,7 @@ const NAMES_MAX: usize = 8192;
 
 /// The most blobs or manifests that get a name from being listed in one manifest. That is ample,
 /// because images have up to 127 layers.
-const ENTRIES_MAX: usize = 256;
+const ENTRIES_PER_MANIFEST_MAX: usize = 256;
 
 /// The most `TaskName::ListedIn` links that a lookup follows. A layer usually needs two: one to its
 /// manifest, and one from there to the image index, which has the name.
@@ -43,7 +43,7 @@ impl TaskNames {
     /// layer that is in several images gets the name of the one that was requested last.
     pub fn record_entries(&self, manifest: Digest, entries: impl IntoIterator<Item = Digest>) {
         let mut by_digest = self.by_digest.lock();
-        for entry in entries.into_iter().take(ENTRIES_MAX) {
+        for entry in entries.into_iter().take(ENTRIES_PER_MANIFEST_MAX) {
             // An entry that a client has requested by name keeps that name, which is more specific.
             if !matches!(by_digest.get(&entry), Some(TaskName::Image(_))) {
                 by_digest.put(entry, TaskName::ListedIn(manifest));

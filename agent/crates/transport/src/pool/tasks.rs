@@ -64,7 +64,7 @@ async fn connect(
     peer: Peer,
     timing: Timing,
 ) -> Result<Connection, NetError> {
-    let (config, refusal_slot) = tls.client_config(peer.id)?;
+    let (config, certificate_rejection) = tls.client_config(peer.id)?;
     // This fails for unreachable address families, such as IPv6 from an IPv4 socket.
     let connecting = endpoint.connect_with(
         quic::client_config(config, &timing)?,
@@ -77,9 +77,9 @@ async fn connect(
     )
     .await;
     // If this agent has rejected the peer's certificate, the handshake's error is only a TLS alert.
-    // The certificate verifier has left the precise reason in `refusal_slot`.
-    if let Some(refusal) = refusal_slot.get() {
-        return Err(NetError::PeerCertificateRefused(*refusal));
+    // The certificate verifier has left the precise reason in `certificate_rejection`.
+    if let Some(reason) = certificate_rejection.get() {
+        return Err(NetError::PeerCertificateRefused(*reason));
     }
     match outcome {
         Ok(Ok(connection)) => Ok(connection),
@@ -111,10 +111,12 @@ pub(super) async fn serve(
             Err(error) => return error,
         };
         let remote = unmap_ipv4(link.connection.remote_address());
+        // While the stream has this guard, the connection is not closed as idle.
+        let in_use_guard = link.mark_in_use();
         let incoming = IncomingStream {
             peer: link.peer,
             remote,
-            stream: PeerStream::quic(send, receive, link.mark_in_use()),
+            stream: PeerStream::quic(send, receive, in_use_guard),
         };
         tokio::select! {
             error = link.connection.closed() => return error,

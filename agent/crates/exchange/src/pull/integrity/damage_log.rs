@@ -1,6 +1,6 @@
 //! The saved record of wrong bytes that clients may have received. A task with such a record is
-//! *damaged*. Requests that resume a download of it are refused for a while, because the client
-//! would keep its wrong bytes.
+//! *damaged*, even if the cache has the right bytes by now. Requests that resume a download of it
+//! are refused for a while, because the client would keep its wrong bytes.
 
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
@@ -26,13 +26,13 @@ const CLOSED_RANGE_REFUSAL_TTL: Duration = times::FORGET_AFTER;
 const RECORDS_MAX: usize = 4096;
 
 /// The file that preserves the records across a restart. Each line has a task, its
-/// `resume_offset_max`, and the end of its refusal in seconds since 1970.
+/// `resume_offset_max`, and its `refused_until` in seconds since 1970.
 const FILE: SavedFile = SavedFile {
     name: "damaged",
     version: 1,
 };
 
-/// The damage that this node has seen or been told of.
+/// The damage that this node has seen, or that other members have reported to it.
 pub(super) struct DamageLog {
     tasks: LruTable<TaskId, DamageRecord, RECORDS_MAX>,
     /// The directory of `FILE`. The mutex keeps two threads from writing that file at once.
@@ -44,6 +44,7 @@ struct DamageRecord {
     /// The greatest offset that a client with wrong bytes may have reached. An open-ended range
     /// that starts later cannot come from such a client, and is not refused.
     resume_offset_max: u64,
+    /// When the refusal of open-ended ranges ends.
     refused_until: Instant,
 }
 

@@ -1,6 +1,6 @@
 //! Requests several ranges at once, and reads the `multipart/byteranges` response (RFC 9110, 14.6).
-//! Such a response has one *body part* per range. It is used only if it has exactly the requested
-//! ranges, in the requested order.
+//! Such a response has one *body part* per range. The body parts are passed on as they arrive, and
+//! reading fails at the first one that is not the next requested range.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -31,7 +31,8 @@ type Chunk = Result<Bytes, UpstreamError>;
 /// The reason that an upstream has not served several ranges in one response.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Declined {
-    /// The upstream ignores or rejects a request with this number of ranges.
+    /// The upstream ignores or rejects a request with this number of ranges, or responds to it with
+    /// a `Content-Encoding`.
     TooManyRanges,
     /// The upstream may be failing, may refuse the client, or may have another version of the file.
     /// Requests for single ranges will show which of these it is.
@@ -71,8 +72,8 @@ pub(super) async fn fetch(
     });
     // Servers send these statuses for too many ranges, or for too long a header.
     let rejects_ranges = matches!(status.as_u16(), 400 | 413 | 416 | 431 | 501);
-    // `is_success_for_required_version` is false for any error status, and for another version of
-    // the file.
+    // `is_success_for_required_version` is false for any error status, and if the response is for
+    // another version of the file than the one that `request` names.
     if !(rejects_ranges || reply.is_success_for_required_version(request)) {
         return Ok(Err(Declined::Unclear));
     }
@@ -133,8 +134,8 @@ impl MultipartBody {
         // If a body part is shorter than its range, the next body part's head could be mistaken for
         // the missing bytes. That is noticed only when the delimiter is not at the expected
         // position. So the last `HEAD_BYTES_MAX` bytes in the buffer are held back until the
-        // delimiter is seen. The buffer is filled to twice that size, or up to the delimiter, so
-        // that there are bytes to return.
+        // delimiter is seen, which covers a shortfall of up to that many bytes. The buffer is
+        // filled to twice that size, or up to the delimiter, so that there are bytes to return.
         let remaining = usize::try_from(self.remaining_bytes).unwrap_or(usize::MAX);
         while self.buffer.len() < remaining.min(2 * HEAD_BYTES_MAX) + DELIMITER.len() {
             self.fill().await?;
