@@ -30,7 +30,8 @@ pub(crate) struct SourceResults {
     /// The addresses that the configured sources have returned. The agent also tries addresses that
     /// it saved before its last restart, but those do not count here.
     pub(crate) found: BTreeSet<SocketAddr>,
-    /// The sources that have returned no address, not even this node's.
+    /// The sources that are expected to find members, but currently yield no address, not even this
+    /// node's.
     pub(crate) empty_sources: BTreeSet<SourceId>,
     /// The addresses that the sources have returned and that lead to this agent itself. They are
     /// collected only if the agent listens on an unspecified address, such as `0.0.0.0`.
@@ -105,7 +106,8 @@ impl Seeds {
         }
     }
 
-    /// Descriptions of the configured sources that yield no address.
+    /// Descriptions of the configured sources that are expected to find members, but whose result
+    /// is empty or has not arrived yet.
     #[must_use]
     pub fn silent(&self) -> Vec<String> {
         let Some(results) = &self.results else {

@@ -28,16 +28,17 @@ pub(crate) const PIECES_SERVED_AHEAD_MAX: u32 = 8;
 pub(crate) const FAR_FASTER_FACTOR: u32 = 3;
 
 /// The parameters that experiments vary. The simulator's `--set` option uses the serialised names
-/// of the fields.
+/// of the fields. Those are only short labels, and each field's comment has the meaning.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Tuning {
     // === the home: leases ===
-    /// Concurrent runs of a task, over all members, unless its upstream is known to limit the rate
-    /// of each connection. More would share a slow link so thinly that each piece arrives late.
+    /// The usual limit on the concurrent runs of a task, over all members. It applies unless its
+    /// upstream is known to limit the rate of each connection. More would share a slow link so
+    /// thinly that each piece arrives late.
     pub fetchers: usize,
-    /// Concurrent runs of a task whose upstream limits the rate of each connection. At the 85 MB/s
-    /// of a connection to S3, this many fill 10 Gb/s.
+    /// The higher limit that replaces `fetchers` for a task whose upstream limits the rate of each
+    /// connection. At the 85 MB/s of a connection to S3, this many fill 10 Gb/s.
     pub fetchers_max: usize,
     /// The longest time that a single member fetches alone while no member has a piece of the task.
     /// Every client waits for the first piece, so its run should not share the upstream's link with
@@ -54,9 +55,10 @@ pub struct Tuning {
     /// All members rank the possible homes of a task in the same order, and each uses the first
     /// that it knows. So members with different views of the cluster may use different homes. A
     /// home that coordinates a task announces itself to this many of the best-ranked other members,
-    /// so that two such homes find each other. For example, take a member that knows only half the
-    /// cluster, and not this home. With twelve notified members, the chance that it knows none of
-    /// them, and so uses a home that was not notified, is 1 in 4096.
+    /// so that two such homes find each other, and do not both lease the same pieces. For example,
+    /// take a member that knows only half the cluster, and not this home. With twelve notified
+    /// members, the chance that it knows none of them, and so uses a home that was not notified, is
+    /// 1 in 4096.
     #[serde(rename = "homes_told")]
     pub notified_home_candidates: usize,
     /// For this long after a piece is fetched, the home names its holder only to members with a
@@ -71,8 +73,8 @@ pub struct Tuning {
     pub importers: usize,
 
     // === the downloader and its home ===
-    /// A piece is *urgent* if a reader has waited too long for it, so that the node asks its home
-    /// for a lease. If the home lists peers instead, the node waits this long before it asks again.
+    /// The node asks its home for a lease on a piece for which a reader has waited too long. If the
+    /// home lists peers instead, the node waits this long before it asks again.
     #[serde(rename = "named_pause")]
     pub urgent_retry_delay: Duration,
 
@@ -181,7 +183,8 @@ const NEVER: Duration = Duration::from_secs(1 << 20);
 /// A rule's name and the function that disables it.
 type RuleSwitch = (&'static str, fn(&mut Tuning));
 
-/// The rules of the swarm's policy that can be disabled to measure their effect.
+/// The rules of the swarm's policy that the simulator can disable to measure their effect. Each
+/// rule is explained at the field that its function sets.
 pub const RULES: &[RuleSwitch] = &[
     ("batches", |tuning| tuning.batch_time = Duration::ZERO),
     ("first-alone", |tuning| {

@@ -39,7 +39,7 @@ const CONNECTION_LIMITS: ConnectionLimits = ConnectionLimits {
     slots_per_address: 48,
     idle_since: Activity::last_io_at,
     evictable_after: Duration::ZERO,
-    // Responses are a few megabytes at most.
+    // This is how long a client may stop reading its response, which has a few megabytes at most.
     stall_timeout: Duration::from_secs(30),
 };
 
@@ -63,8 +63,8 @@ const KEPT_IMAGE_PREFIX: &str = "/api/v1/kept/";
 impl AdminState {
     /// Serves on `listener` until `stopping` is cancelled. Meanwhile it runs the background checks
     /// whose results the admin port reports: the problems that `darter node configure` has found in
-    /// the container runtime's configuration, the reachability of peers, and whether kept images
-    /// are available offline.
+    /// the container runtime's configuration, the reachability of peers, which members have left,
+    /// and whether kept images are available offline.
     pub async fn run(self: Arc<Self>, listener: TcpListener, stopping: CancellationToken) {
         let serve = |stream, address| self.clone().serve_connection(stream, address);
         let monitor_peers = async {
@@ -77,9 +77,15 @@ impl AdminState {
                 );
             }
         };
-        let (_, never_paused) = tokio::sync::watch::channel(false);
+        let (_, is_accepting_paused) = tokio::sync::watch::channel(false);
         let (mut connections, ..) = tokio::join!(
-            clients::serve(&listener, CONNECTION_LIMITS, &stopping, never_paused, serve),
+            clients::serve(
+                &listener,
+                CONNECTION_LIMITS,
+                &stopping,
+                is_accepting_paused,
+                serve
+            ),
             stopping.run_until_cancelled(self.follow_runtime_problems()),
             stopping.run_until_cancelled(monitor_peers),
             stopping.run_until_cancelled(self.images.watch_offline_availability(&*self.proxy)),
@@ -147,6 +153,7 @@ impl AdminState {
     /// Removes a task from this node's cache, or from those of all members if the query has
     /// `cluster=true`.
     async fn remove_task(&self, task: &str, request: &Request<Incoming>) -> AdminResponse {
+        // `commander` sends commands to other members. It is `None` without the cluster's secret.
         match (&self.gossip, &self.commander) {
             (Some(gossip), Some(commander)) if is_cluster_wide(request) => {
                 tasks::remove_everywhere(task, &self.pulls, gossip, commander).await
@@ -264,9 +271,10 @@ impl AdminState {
             .set(i64::from(cache.fault.is_none()));
         self.metrics.cache_bytes.set(gauge(cache.used_bytes));
         self.metrics.cache_limit_bytes.set(gauge(cache.max_bytes));
+        let file_system_free_bytes = cache.free_bytes.unwrap_or(0);
         self.metrics
             .cache_free_bytes
-            .set(gauge(cache.free_bytes.unwrap_or(0)));
+            .set(gauge(file_system_free_bytes));
     }
 
     pub(super) fn members(&self) -> Vec<members::MemberView> {

@@ -62,14 +62,17 @@ impl<'a> Resumption<'a> {
         };
         let revision_id = blake3::keyed_hash(&next.content_id, commit.as_bytes()).to_string();
         let entry_name = entry_name.to_owned();
+        // The entry has one progress file, to which `record_progress` appends. This reads it, or
+        // starts it anew if it belongs to another revision.
         let files_of_earlier_attempts =
             context.run_disk_work(move |disk| Ok(disk.resume(&entry_name, &revision_id)?));
         let is_same_revision =
             previous.content_id == next.content_id && previous.commit == next.commit;
         let files_of_previous = previous.files.iter().filter(|_| is_same_revision).cloned();
-        // This node cannot share a file that has no task. So such a file of the previous revision
-        // is requested again, because the new download may give it a task. An empty file needs no
-        // task, and is reused.
+        // A file has no task if the response that delivered it could not be shared, for example
+        // because it stated no length. Peers cannot get such a file of the previous revision from
+        // this node, so it is requested again: the new response may give it a task. An empty file
+        // needs no task, and is reused.
         let files = files_of_previous
             .filter(|file| file.task.is_some() || file.length == 0)
             .chain(files_of_earlier_attempts.await?);
@@ -81,8 +84,8 @@ impl<'a> Resumption<'a> {
         self.earlier_files.as_ref()?.get(&file.path)
     }
 
-    /// Returns whether a file was complete before this attempt, and is stored for a held folder
-    /// rather than in the cache.
+    /// Returns whether a file was complete before this attempt, and lies in `.darter/files`, where
+    /// the files for held folders are stored, rather than in the cache.
     pub(super) fn was_complete_in_folder(&self, file: &RevisionFile) -> bool {
         self.earlier_file(file)
             .is_some_and(HeldFile::is_stored_for_folder)

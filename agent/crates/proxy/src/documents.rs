@@ -29,7 +29,8 @@ use crate::provider::BlobProvider;
 /// files.
 pub(crate) const DOCUMENT_BYTES_MAX: usize = 8 << 20;
 
-/// A `BodyCopy` reserves its memory from the proxy's `BufferBudget` in steps of this size.
+/// A `BodyCopy` reserves its memory from the proxy's `BufferBudget` in steps of this size. Its
+/// first `UNRESERVED_BYTES_MAX` bytes need no reservation.
 const RESERVATION_STEP_BYTES: usize = 4 * UNRESERVED_BYTES_MAX;
 
 /// The domain separator of the hash that gives a document its task ID.
@@ -154,8 +155,8 @@ pub(crate) fn store(
     saved
 }
 
-/// Returns the task of a document, or `None` if the document is empty and needs no task, or is too
-/// long.
+/// Returns the task of a document, or `None` if the document is empty and needs no task, is too
+/// long, or has a SHA-512 digest.
 pub(crate) fn task(repository: &Repository, digest: Digest, length: u64) -> Option<TaskId> {
     let has_task = (1..=DOCUMENT_BYTES_MAX as u64).contains(&length);
     repository.task(TASK_DOMAIN, digest).filter(|_| has_task)

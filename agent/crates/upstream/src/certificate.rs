@@ -24,11 +24,11 @@ pub struct ClientCertificate {
 /// Identifies a client certificate among the credentials of a request. `Debug` does not show it.
 ///
 /// It is a hash that includes the private key, so that no client can compute it. That matters
-/// because `stored_form` encodes the ID as a request header, both in the hashes that name facts and
-/// in the requests that pass to a successor. An agent of an earlier release, without client
-/// certificates, does not remove that header from a client's request. A client that knew the ID
-/// could send the header to such an agent, and its request would look like one with the node's
-/// certificate.
+/// because the agent adds a header with the ID to a request before it hashes the headers to name
+/// facts, or passes the request to a successor (see the module `stored_form`). An agent of an
+/// earlier release, without client certificates, does not remove that header from a client's
+/// request. A client that knew the ID could send the header to such an agent, and its request would
+/// look like one with the node's certificate.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub struct CertificateId(blake3::Hash);
 

@@ -16,8 +16,9 @@ pub(in crate::task) struct PullPieceCalls {
     pub(in crate::task) pending_since: Option<Instant>,
     /// Whether the pending call may return a lease.
     pub(in crate::task) pending_call_may_lease: bool,
-    /// The piece that the last call has named as urgent. Either a reader has waited too long for
-    /// that piece, or the reader wants only a range of the blob, and no neighbour offers the piece.
+    /// The piece that the last call has named as urgent. Usually a reader has waited too long for
+    /// that piece. In a *partial read*, a pull of only the ranges that its readers request, the
+    /// first piece that no neighbour offers is urgent without any wait.
     pub(in crate::task) last_urgent_piece: Option<PieceIndex>,
     /// For each urgent piece, when the home last listed peers that have it.
     sources_listed_at: BTreeMap<PieceIndex, Instant>,
@@ -29,12 +30,12 @@ pub(in crate::task) struct PullPieceCalls {
     /// due.
     pub(in crate::task) is_at_run_limit: bool,
     /// Whether the next call is due at once, whatever delay the home has asked for. That is so in a
-    /// partial read (a pull of only the ranges that its readers request) if the wanted pieces have
-    /// changed or a lease has ended. It is also so if a piece has arrived from another zone (see
-    /// the module `imports`), or if the home has replied with neither holders nor a lease, but only
-    /// with the news that another zone pulls the task too.
+    /// partial read if the wanted pieces have changed or a lease has ended. It is also so if a
+    /// piece has arrived from another zone (see the module `imports`), or if the home has used its
+    /// reply only to say that another zone pulls the task too. The node then still needs the
+    /// holders or the lease that it has asked for.
     pub(in crate::task) is_due_at_once: bool,
-    /// The runs of pieces that this node lacked and named in the last call, if the pull is
+    /// The ranges of pieces that this node lacked and named in the last call, if the pull is
     /// scattered (see the module `scatter`).
     pub(in crate::task) scattered_runs: Vec<PieceRange>,
 }
@@ -46,8 +47,9 @@ pub(super) struct ReportPieceCalls {
     pub(super) pending_since: Option<Instant>,
     /// Pieces that have not been reported yet.
     pub(super) unreported_pieces: Vec<PieceIndex>,
-    /// Whether a report is due although no run has a lease to renew or release. That is so after a
-    /// return to a higher-ranked home, which must be told all pieces again.
+    /// Whether a report is due although there is no lease to renew or release. That is so if a
+    /// higher-ranked home answers a Register late, and the pull switches back to it. That
+    /// Register's list of pieces may be out of date, so all pieces are reported again.
     pub(super) is_due_without_renewal: bool,
 }
 

@@ -3,8 +3,8 @@
 //! from the swarm.
 //!
 //! [`source`] reads the upstream and stores the segments. The home lets one member at a time do
-//! that, and its permission is the *claim*. `readers` lists this node's running reads of upstreams.
-//! `proxy::file` decides which files may be shared.
+//! that, and its permission is the *claim*. The module `readers` lists this node's running reads of
+//! upstreams, and not its responses to clients. `proxy::file` decides which files may be shared.
 //!
 //! A segment's offset determines its length, so every member splits a file alike. Only the last
 //! segment is shorter than its offset implies. A short segment thus marks the end of the file. Each
@@ -60,8 +60,8 @@ const CONCURRENT_SEGMENTS_MAX: usize = 3;
 /// for the claim.
 const PEER_ATTEMPTS_MAX: u32 = 3;
 
-/// The number of times that a failed read of the upstream is repeated for one client. No read is
-/// repeated until the client has received the first segment.
+/// The number of times that a failed read of the upstream is repeated for one client. A read that
+/// fails before the client has received the first segment is not repeated.
 const UPSTREAM_FAILURES_MAX: u32 = 4;
 
 /// The number of chunks that are read from the store ahead of a client.
@@ -145,12 +145,13 @@ impl SegmentedFile {
         let length = *result.as_ref().unwrap_or(&0);
         let outcome = result.map(|_| ());
         let name = clients::file_name(&self.upstream_request);
-        let account = &self.download.account;
+        let download_statistics = &self.download.account;
         // The summary takes a short and a full name. A file has only one name, which serves as
         // both.
-        let summary = account.summarize([name.clone(), name], length, started_at.elapsed());
-        let piece_map = None;
-        ended::report(pulls, &self.task, summary, &outcome, piece_map);
+        let summary =
+            download_statistics.summarize([name.clone(), name], length, started_at.elapsed());
+        let status_page_snapshot = None;
+        ended::report(pulls, &self.task, summary, &outcome, status_page_snapshot);
         if let Err(error) = outcome {
             // The client may be gone.
             let _ = client.send(Err(error)).await;
@@ -340,7 +341,8 @@ impl SegmentDelivery {
     }
 
     /// Waits until this node has read the segment at `offset` from the upstream, and returns
-    /// `true`. Returns `false` if no read of this node is going to store that segment.
+    /// `true`. Returns `false` if no read of this node is going to store that segment, as when the
+    /// running read is past it already.
     async fn wait_for_upstream_read(&self, offset: u64) -> Result<bool, PullError> {
         let read = {
             let mut current = lock(&self.upstream_read);
@@ -386,8 +388,8 @@ impl SegmentDelivery {
     /// number of members, because they may all be polling the home.
     async fn try_claim(&self, waiting_since: Instant) -> Option<UpstreamClaim> {
         if waiting_since.elapsed() >= self.claim_timeout {
-            let account = &self.file.download.account;
-            account.record_upstream_reason(UpstreamReason::PeersSlow);
+            let download_statistics = &self.file.download.account;
+            download_statistics.record_upstream_reason(UpstreamReason::PeersSlow);
             return Some(UpstreamClaim::ungranted(&self.file));
         }
         let claim = UpstreamClaim::acquire(&self.file).await;

@@ -29,6 +29,8 @@ const EXPIRED_TOKEN_TTL: Duration = Duration::from_secs(3600);
 #[derive(Clone, Copy)]
 pub(crate) struct IssuedToken {
     pub(crate) identity: OutageIdentity,
+    /// When the token service was asked for the token. The token proves that its identity had
+    /// access at that time, and not later.
     pub(crate) requested_at: Instant,
     pub(crate) expires_at: Instant,
 }
@@ -93,15 +95,17 @@ impl IssuedTokens {
         let Some((token, was_accepted)) = for_this_repository.or(for_other_repository) else {
             return principal;
         };
-        // So far, `principal` has only what the request's headers show. For such a principal, this
-        // call returns false only if the token's own `exp` claim has passed.
+        // The refusal of an expired token says nothing about its identity. So far, `principal` has
+        // only what the request's headers show, so this call returns false only if the token's own
+        // `exp` claim has passed.
         let is_unexpired_by_own_claim = principal.refusal_applies_to_identity();
         Principal {
             // In a repository for which the token was not requested, the token does not stand for
-            // the credentials that have fetched it. It is an identity of its own, even if its JWT
-            // payload says that it was issued to an anonymous client. The 0 is the token's expiry
-            // as a Unix time. An expiry in the past gives the token's grants the shortest lifetime
-            // (see `OutageGrants::record_grant`).
+            // the credentials that have fetched it. It is an identity of its own (*untraced* to any
+            // credentials), even if its JWT payload says that it was issued to an anonymous client.
+            // The Unix time 0 takes the place of the token's real expiry, because an expiry in the
+            // past gives the token's grants the shortest lifetime (see
+            // `OutageGrants::record_grant`).
             identity: match for_this_repository {
                 Some(_) => token.identity,
                 None => OutageIdentity::UntracedToken(principal.credential, 0),

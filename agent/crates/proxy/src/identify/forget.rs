@@ -44,7 +44,8 @@ pub(crate) fn repositories_with_tag(
         .flat_map(|host| ["https", "http"].map(|scheme| format!("{scheme}://{host}{path}")));
     let request_for = |url| UpstreamRequest::new(url, HeaderMap::new());
     let request_through_mirror = mirrored.map(|mirrored| UpstreamRequest {
-        // This is the name by which a pull-through cache, if there is one, knows the registry.
+        // If there is a pull-through cache, this names the registry in the `ns` parameter that the
+        // cache gets.
         namespace: mirror.pull_through_namespace(&mirrored.named_server),
         ..request_for(mirrored.contacted_url)
     });
@@ -62,7 +63,8 @@ pub(crate) fn repositories_with_tag(
 fn repository_and_tag(request: UpstreamRequest) -> Option<(Repository, String)> {
     // A `Repository` needs an outage policy. Any will do, because facts are stored under the
     // repository's server and name alone.
-    let (repository, path) = Repository::from_request(&request, WhenRegistryDown::Seen)?;
+    let arbitrary_policy = WhenRegistryDown::Seen;
+    let (repository, path) = Repository::from_request(&request, arbitrary_policy)?;
     match path.resource {
         Resource::Tag(tag) => Some((repository, tag)),
         _ => None,

@@ -29,7 +29,8 @@ impl RequestIdentifier {
     ) -> Result<Option<Server>, Refusal> {
         // The agent's own downloads (preheats) and `darter get` treat a store's object as a plain
         // file, with a URL and a digest. Clients that do not speak S3 can then share the same file.
-        // `endpoints_only` marks the port `endpoints.listen`, which serves only endpoints and S3.
+        // The exception is `darter get` at the port `endpoints.listen` (`endpoints_only`). That
+        // port serves only endpoints and S3, and no plain files.
         let is_plain_file_download =
             inbound.is_preheat || request.hints.is_from_darter_get && !inbound.endpoints_only;
         // S3 is open to the same clients as the endpoints.
@@ -44,19 +45,20 @@ impl RequestIdentifier {
         let is_image_request =
             serves_images && !is_signed && RegistryPath::parse(uri.path()).is_some();
         if let Some(url) = url {
+            // This may refuse a signed request that would otherwise go to AWS without TLS.
             let store = self.s3.store_at(url, is_signed)?;
             return Ok(if is_image_request { None } else { store });
         }
-        // The request has only a path. The same port may also serve images, a mirrored server, the
-        // agent's own token service (`REALM_PATH`) and the endpoints. `ns` is the query parameter
-        // in which a mirror's client names its registry.
+        // The request has only a path. The same port may also serve images, other paths of a server
+        // that the agent mirrors, the agent's own token service (`REALM_PATH`) and the endpoints.
+        // `ns` is the query parameter in which a mirror's client names its registry.
         let is_for_other_service = is_image_request
             || serves_images && (inbound.mirror_port_registry.is_some() || has_ns_parameter(uri))
             || serves_images && uri.path().starts_with("/v2/")
             || uri.path().starts_with(REALM_PATH)
             || self.endpoints.find(uri.path()).is_some();
-        // If the operator or the request has chosen a server to mirror, an unsigned request is for
-        // that server, unless its client is known to speak S3.
+        // If the setting `remote` or the request's `ns` names a server to mirror, an unsigned
+        // request is for that server, unless its client is known to speak S3.
         let is_mirrored = serves_images
             && self.mirror.is_server_specified(uri)
             && !is_signed
@@ -98,14 +100,16 @@ impl RequestIdentifier {
         }
         let path = uri.path_and_query().map_or("/", |target| target.as_str());
         let url = store.url(path).ok_or(INVALID_PATH)?;
-        // An operator's rule with `direct` makes the matching URLs bypass the swarm.
+        // An operator's rule with `direct` makes the matching URLs bypass the swarm. The rules see
+        // the store's URL, as if the client had used the agent as a proxy.
         let is_direct = self.rules.decide_proxied(&url).operator_excludes_swarm;
         // A description of the file from `darter get` does not apply to a store's object.
         request.hints = FileHints::default();
+        // No URL in the response's headers is rewritten to lead to the agent.
         let link_map = None;
         let mut client_request = request.into_client_request(Item::S3, store, url, link_map)?;
-        // All headers but `Range` must reach the store unchanged. The S3 adapter changes this to
-        // `WithRange` when it pulls a range whose `Range` header the client has signed.
+        // All headers but `Range` must reach the store unchanged. If the client has signed `Range`
+        // too, the S3 adapter keeps that header unchanged as well when it pulls the range.
         client_request.upstream_request.verbatim = Some(VerbatimHeaders::ExceptRange);
         // The store is in the configuration, or `s3_store_for` would not have returned it.
         client_request.is_upstream_trusted = true;

@@ -42,8 +42,9 @@ pub(super) const PACKAGES_FOLDER: &str = "/files/";
 /// `/whl/a/` becomes `~whl/~a/~`. No host name begins with this character.
 const PAGE_MARK: char = '~';
 
-/// The public index. It needs no credentials, so any that a client sends are meant for another of
-/// the agent's endpoints. A client chooses credentials by host name, which all endpoints share.
+/// The host of the public index, which needs no credentials. A client chooses credentials by the
+/// agent's host name, which all endpoints share. So any that it sends for this index are meant for
+/// another endpoint.
 const PUBLIC_HOST: &str = "pypi.org";
 
 /// The suffix of a package's metadata URL (PEP 658). The package's digest does not apply to it.
@@ -65,9 +66,10 @@ fn parse(index: &Arc<Endpoint>, request: EndpointRequest<'_>) -> Result<Target, 
     if !is_read {
         return Err(Refusal::WriteToLinkedHost);
     }
-    // `links` maps the URLs in the response's headers to paths of the agent. Those URLs can lead to
-    // other files, so their paths must not contain this package's digest. The digest is therefore
-    // taken out of `package` first.
+    // The digest goes into `hints`, which describe the file for its task. `links` maps the URLs in
+    // the response's headers to paths of the agent. Those URLs can lead to other files, so their
+    // paths must not contain this package's digest. The digest is therefore taken out of `package`
+    // first.
     request.hints.digest = package.digest.take();
     request.links.agent_path_prefix = package.agent_path_prefix();
     // With an empty base path, any URL of the package's server can be mapped.
@@ -78,8 +80,8 @@ fn parse(index: &Arc<Endpoint>, request: EndpointRequest<'_>) -> Result<Target, 
     let page_url = index.upstream_url(&package.page, "")?;
     let mut page_request = UpstreamRequest::new(page_url, request.headers.clone());
     cookies::select_for_upstream(&mut page_request.headers, &index.server);
-    // A client that is known to be on this machine may reach any host. For any other client, the
-    // page must link to the package's server.
+    // A trusted client is one that is known to be on this machine, and it may reach any host. For
+    // any other client, the page must link to the package's server.
     let required_link = if request.is_trusted_client {
         None
     } else {

@@ -43,7 +43,7 @@ const BODY_BYTES_MAX: usize = 16 * 1024;
 
 /// How long a probe waits for its response. The timeout for connecting is shorter, so a connection
 /// attempt that hangs is reported as a failed dial and not as silence.
-const TIMEOUT: Duration = Duration::from_secs(35);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(35);
 
 /// How long a client's request waits for a probe, such as the one that shows whether the request
 /// was refused by a gateway.
@@ -70,7 +70,8 @@ pub(crate) struct ProbeTarget {
     /// The server whose configured CA verifies the connection, and among whose facts the baseline
     /// is stored. For a token service, this is the registry that uses the service.
     pub(crate) server: Server,
-    /// A URL to which the upstream responds without credentials, and without charging a pull quota.
+    /// A URL to which the upstream responds without credentials, if only with a refusal, and
+    /// without charging a pull quota.
     pub(crate) url: Uri,
     pub(crate) role: ProbeRole,
 }
@@ -125,7 +126,8 @@ impl ProbeTarget {
         }
     }
 
-    /// Returns where the baseline is stored among the facts.
+    /// Returns where the baseline is stored among the facts. The subject's variant serves three
+    /// kinds of fact, and a path as its text marks a baseline.
     fn baseline_key(&self) -> (Scope, Subject) {
         let scope = Scope::for_server(&self.server);
         (
@@ -348,8 +350,9 @@ impl Prober {
                     .send(request.map(|_| UpstreamRequestBody::empty()))
                     .await
             } else {
-                // `send_to_realm` is named after token services, but also suits the probes of
-                // registries and hubs.
+                // Unlike `Upstream::send`, `send_to_realm` answers no challenge, and follows
+                // redirects only on the same server. It is named after token services, but suits
+                // any of these probes.
                 self.upstream.send_to_realm(&server_url, request).await
             };
             let response = match response {
@@ -378,7 +381,7 @@ impl Prober {
                 || body.is_ok_and(|body| is_registry_error(&body.to_bytes()));
             Ok(if is_from_upstream { None } else { Some(status) })
         };
-        let result = timeout(TIMEOUT, send_and_judge).await;
+        let result = timeout(RESPONSE_TIMEOUT, send_and_judge).await;
         result.unwrap_or(Err(ProbeError::Silent))
     }
 }
@@ -390,8 +393,8 @@ pub(super) fn is_clearly_from_upstream<B>(response: &Response<B>) -> bool {
         || (status.is_success() && !is_html_or_xml(response.headers()))
 }
 
-/// Encodes a result of [`Prober::send`] as the value of a fact. `FactValue::Yes` means that the
-/// response was clearly the upstream's own.
+/// Encodes a result of [`Prober::send`] as the value of a fact. `FactValue::Yes` stands for `None`:
+/// the probe has succeeded whatever the baseline.
 fn baseline_value(ambiguous_status: Option<StatusCode>) -> FactValue {
     match ambiguous_status {
         Some(status) => FactValue::Text(status.as_str().to_owned()),

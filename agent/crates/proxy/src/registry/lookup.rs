@@ -33,8 +33,9 @@ type LookupResult = Result<Option<ServedManifest>, Failure>;
 
 /// Returns the query that asks a tag's home about the requested manifest, or `None` if only the
 /// registry may answer the request. A tag has a home as a blob does, and that home caches the tag's
-/// digest. For a request by digest, the digest takes the place of the tag. No home is asked to
-/// resolve a digest, but `find_in_order` derives the query for other nodes' grants from this query.
+/// digest. The query is also the basis of the key under which members share their grants for the
+/// manifest. A request by digest needs it only for that purpose, and has the digest in place of the
+/// tag.
 pub(super) fn tag_query(request: &RegistryRequest<'_>) -> Option<TagQuery> {
     let client_request = request.client_request;
     if !request.path.is_manifest()
@@ -97,8 +98,8 @@ async fn find_in_order(
         }
         authorizer.manifest_granted_at(repository, upstream_request, digest)
     };
-    // If this node has cached the registry's grant or refusal for this client and manifest, it
-    // needs no other node's grant.
+    // The GET of a digest needs no other node's grant if this node has cached a sufficient grant
+    // for this client. Without `needs_get_grant`, a cached refusal decides the request too.
     let has_own_decision = match requested_digest.filter(|_| client_request.is_get()) {
         Some(digest) if needs_get_grant => own_grant_time(digest).is_some(),
         Some(digest) => {
@@ -123,17 +124,21 @@ async fn find_in_order(
     let Some((resolved_tag, granted_at)) = tags.query_home(&grant_query).await else {
         // No member has a grant. This node asks the registry, and reports the result to the grant's
         // home, where the other members wait for it.
-        let requested_at = Instant::now();
+        let own_attempt_started_at = Instant::now();
         let result = find_with_own_grant(request, &query, needs_get_grant).await;
         let grant = result.as_ref().ok().and_then(|served| {
             let resolved_tag = served.resolved_tag?;
-            let granted_at = own_grant_time(resolved_tag.digest)?;
-            // The tag's digest may come from a lookup that another client has begun earlier. A push
-            // of the tag voids only the shared grants that are older than the push. A push after
-            // the start of that lookup must void this grant too, so the grant is dated with the
-            // earliest of `granted_at`, `looked_up_at` and `requested_at`.
-            let looked_up_at = served.looked_up_at.unwrap_or(granted_at);
-            Some((resolved_tag, granted_at.min(looked_up_at).min(requested_at)))
+            let grant_requested_at = own_grant_time(resolved_tag.digest)?;
+            // The tag's digest may come from a lookup that another client has begun earlier. When a
+            // client pushes the tag through an agent, that voids only the shared grants that are
+            // older than the push. A push after the start of that lookup must void this grant too.
+            // So the grant is dated with the earliest start of anything that it rests on: the
+            // request that has got the grant, the tag's lookup, and this client's own attempt.
+            let lookup_started_at = served.looked_up_at.unwrap_or(grant_requested_at);
+            let earliest_start = grant_requested_at
+                .min(lookup_started_at)
+                .min(own_attempt_started_at);
+            Some((resolved_tag, earliest_start))
         });
         // A grant that is too old to share is reported as a failure, so that the waiting members
         // ask the registry themselves.
@@ -324,8 +329,15 @@ async fn get_by_digest(
 ) -> Option<LookupResult> {
     let mut fetched = None;
     let fetch = async {
-        let may_cache = true;
-        match manifest::fetch(request, &Method::GET, upstream_request.clone(), may_cache).await {
+        let may_cache_manifest = true;
+        match manifest::fetch(
+            request,
+            &Method::GET,
+            upstream_request.clone(),
+            may_cache_manifest,
+        )
+        .await
+        {
             Ok(served)
                 if served
                     .resolved_tag
@@ -371,8 +383,9 @@ async fn authorize(
             AccessResult::Refused(response) if response.status() == StatusCode::UNAUTHORIZED => {
                 return Err(Failure::refused_by_upstream(response));
             }
-            // If the registry has responded with an error status, the client's own request goes to
-            // it, so that the client gets the error's body. Any other failure is returned here.
+            // If the registry has responded with a server error or a rate limit (`Busy`), the
+            // client's own request goes to it, so that the client gets the error's body. Any other
+            // failure is returned here.
             AccessResult::Unavailable(error)
                 if !matches!(
                     *error,
@@ -384,6 +397,8 @@ async fn authorize(
             _ => None,
         }
     };
+    // A block shows only on a GET. If the last GET by any member has met one, the registry must
+    // answer this client itself.
     let would_get_body = grant.is_some() && request.client_request.is_get();
     if would_get_body && authorizer.is_blocked(repository, digest).await {
         return Ok(None);
