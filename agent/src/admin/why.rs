@@ -1,4 +1,5 @@
-//! `/api/v1/why`: what every node has recorded about one image, file or model.
+//! `/api/v1/why`: what every node has recorded about one image, file or model, such as its pulls
+//! and misses.
 //!
 //! This agent sends the name of that image, file or model to all members. Each member selects its
 //! own records (the module `activity`) that match the name (the module `query`), so the records of
@@ -35,7 +36,7 @@ pub(crate) struct WhyView {
     #[serde(rename = "earlier")]
     pub(crate) members_of_earlier_release: Vec<String>,
     /// The members that have sent no usable reply, and the bootstrap addresses at which no member
-    /// is known.
+    /// is known now. Such an address is shown as the name of the member that last had it, if any.
     pub(crate) silent: Vec<String>,
 }
 
@@ -73,13 +74,13 @@ impl AdminState {
 
     /// Asks all peers, and adds their replies to `view`.
     async fn add_peer_replies(&self, what: &str, view: &mut WhyView) {
-        let Some((gossip, reports)) = self.gossip.as_ref().zip(self.member_reports.as_ref()) else {
+        let Some((gossip, asker)) = self.gossip.as_ref().zip(self.member_reports.as_ref()) else {
             return;
         };
         // An agent that has just started does not know the members until it is ready.
         self.readiness.wait().await;
         // The members' names are fetched so that the view can name those that send no reply.
-        let (replies, ()) = tokio::join!(reports.ask_why(what), self.fetch_member_names());
+        let (replies, ()) = tokio::join!(asker.ask_why(what), self.fetch_member_names());
         for (member, reply) in replies {
             let activity = match reply {
                 MemberResponse::Replied(json) => serde_json::from_str(&json).ok(),

@@ -24,7 +24,8 @@ const NO_FILE_NAME: &str = "";
 /// listeners that systemd has passed. The sections `proxy`, `registries` and `admin` of the
 /// configuration `file` are kept if they are valid, because they decide who can connect to whom.
 pub(super) fn config(file: &Path, activated_addresses: &[SocketAddr]) -> anyhow::Result<Config> {
-    // The rule makes every request bypass the cache and the peers.
+    // The rule makes every request bypass the cache and the peers, and `deny` turns stale responses
+    // off.
     let text = json!({
         "cache": {"dir": IMPOSSIBLE_CACHE_DIR},
         "rules": [{"regex": ".*", "direct": true}],
@@ -32,6 +33,7 @@ pub(super) fn config(file: &Path, activated_addresses: &[SocketAddr]) -> anyhow:
     });
     let no_environment = std::iter::empty();
     let mut config = Config::parse(NO_FILE_NAME, &text.to_string(), no_environment)?;
+    // The parser warns of a rule that bypasses everything, but the operator has not written it.
     config.warnings.clear();
     if let Some(section_config) = config_from_section(file, "proxy") {
         config.proxy = section_config.proxy;
@@ -90,9 +92,9 @@ fn may_have_admin_token(file: &Path) -> bool {
     mentions_token(&text) || env_variables().any(|(name, _)| name == "DARTER_ADMIN_TOKEN_FILE")
 }
 
-/// Returns whether the text seems to have a key with `token` in its name that is not set to null.
-/// The text may not be valid YAML, so this only scans its lines. A host name with `token` in it
-/// does not count.
+/// Returns whether the text may have a key with `token` in its name that is not set to null. The
+/// text may not be valid YAML, so this only scans its lines, and a value with `token` in it counts
+/// too. A host name with `token` in it does not count.
 fn mentions_token(text: &str) -> bool {
     let lines_without_comments = text.lines().filter_map(|line| line.split('#').next());
     lines_without_comments
@@ -101,6 +103,7 @@ fn mentions_token(text: &str) -> bool {
             let after_token = after_token.trim_start_matches(|character: char| {
                 character.is_alphanumeric() || "_-\"'".contains(character)
             });
+            // `token.file` is a likely misspelling of the key `token_file`.
             let is_host = after_token.starts_with('.') && !after_token.starts_with(".file");
             let value = after_token.trim_start_matches([':', ' ']);
             !is_host && !value.starts_with("null")

@@ -29,7 +29,8 @@ const INTERVAL_MIN: Duration = Duration::from_secs(20);
 /// five checks a second at most, however large the cluster is.
 const INTERVAL_PER_NODE: Duration = Duration::from_millis(200);
 
-/// Keeps [`AdminState::is_yielding_to_new_pod`] up to date for this agent's pod. Never returns.
+/// Keeps [`AdminState::is_yielding_to_new_pod`] up to date for this agent's pod. While that flag is
+/// set, the readiness probe fails. Never returns.
 pub(crate) async fn run(own_pod_name: String, admin: Arc<AdminState>) {
     loop {
         let gossip = admin.gossip.as_ref();
@@ -79,6 +80,7 @@ fn should_make_room(own_pod_name: &str, pods: &[Pod], now: SystemTime) -> bool {
     let Some(own_pod) = pods.iter().find(|pod| pod.name == own_pod_name) else {
         return false;
     };
+    // A pod's `revision` is the version of the DaemonSet from which it was created.
     let is_successor = |pod: &&Pod| {
         pod.node == own_pod.node && pod.revision != own_pod.revision && !pod.is_terminating
     };
@@ -113,7 +115,8 @@ fn is_starting_elsewhere(successor: &Pod, pods: &[Pod], now: SystemTime) -> bool
             return pod.is_terminating;
         }
         match pod.state {
-            // These two states say something about the node, and nothing about the revision.
+            // `Failed` means that the kubelet has rejected or evicted the pod. So both states say
+            // something about the node, and nothing about the revision.
             PodState::Unschedulable | PodState::Failed(_) => false,
             PodState::Ready => false,
             _ => true,
@@ -148,7 +151,8 @@ mod tests {
             (test_pod("b", "old", PodState::Ready), true),
             (test_pod("b", "new", PodState::Ready), true),
             (unschedulable_new_pod("b"), true),
-            // This pod was created long ago and its kubelet has yet to report, so its node is lost.
+            // `Assigned` means that the kubelet has yet to report on the pod. `test_pod` dates
+            // every pod long ago, so this one's node counts as lost.
             (test_pod("b", "new", PodState::Assigned), true),
             (terminating_old_pod(PodState::NodeLost), true),
             (terminating_old_pod(PodState::NotReady), false),

@@ -29,12 +29,14 @@ pub(super) enum RequestKind {
     /// A pull's request to open a session.
     Session(TaskId),
     /// A call in which this node, as a task's home, sends the task's state to another member that
-    /// may also act as its home. Several members do so while the cluster disagrees about the home.
+    /// may also act as its home. A task has several acting homes while the members disagree about
+    /// which one ranks first.
     HomeUpdate,
-    /// A call for whose reply no pull waits: a `ReportError`, or a call of a pull that has ended.
-    /// The reply only shows that the home responds.
+    /// A call for whose reply no pull waits: the call `ReportError`, or any call of a pull that has
+    /// ended. The reply only shows that the home responds.
     UnawaitedCall,
-    /// A call that belongs to no pull. The code that drives the `Node` sends it, and the `Node`
-    /// only tracks the reply (`Node::track_call_outside_pull`).
+    /// A call that another part of the agent makes through the `Tracker` trait, and not for a pull.
+    /// The code that drives the `Node` sends it. The `Node` only waits for the reply, and outputs
+    /// that or the call's failure (`Node::track_call_outside_pull`).
     CallOutsidePull,
 }

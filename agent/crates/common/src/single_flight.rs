@@ -74,7 +74,8 @@ impl<K: Clone + Eq + Hash, T: Clone> SingleFlight<K, T> {
         }
     }
 
-    /// Returns whether no request is pending.
+    /// Returns whether no request is pending, apart from any that have been closed to new waiters
+    /// or replaced by a newer one.
     pub fn is_empty(&self) -> bool {
         lock(&self.requests).is_empty()
     }

@@ -15,12 +15,12 @@ use serde::{Deserialize, Serialize};
 /// from a message's travel time.
 pub(crate) const CLOCK_TOLERANCE: Duration = Duration::from_secs(1);
 
-/// How long the grant for a whole repository lets a client with credentials be served in an outage,
-/// unless the operator sets `login_ttl`.
+/// How long after its last confirmation the grant for a whole repository lets a client with
+/// credentials be served in an outage, unless the operator sets `login_ttl`.
 pub const DEFAULT_REPOSITORY_GRANT_TTL: Duration = Duration::from_secs(24 * 3600);
 
 /// The text in [`Subject::NarrowAccess`] for a grant that covers a repository's manifests, but not
-/// its blobs.
+/// its blobs. It concerns registries, so it is no path of a hub's file, despite its slash.
 pub const MANIFESTS_ONLY_CLASS: &str = "/manifests";
 
 /// The text that a grant for a repository has as its value, if the credentials are a cloud's
@@ -43,8 +43,8 @@ pub(crate) const MANIFEST_GET_PREFIX: &str = "GET ";
 /// A repository, or a server as a whole.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Scope {
-    /// `scheme://host:port`. It is empty for images that no registry has served, and for this
-    /// node's own records that concern no server (see `Subject::Document`).
+    /// `scheme://host:port`. It is empty for a shared repository's images that come from other
+    /// nodes, and for this node's own records that concern no server (see `Subject::Document`).
     pub server: String,
     /// The repository's name there. It is empty for the server itself.
     pub repository: String,
@@ -110,8 +110,9 @@ pub fn credentials_key(secret: &[u8]) -> [u8; 32] {
 }
 
 /// A result of [`credentials_key`], with a time at which some member has started with the secret
-/// that the key is derived from. Members remember the keys of former secrets, and forget the one
-/// with the oldest time first.
+/// that the key is derived from. Members remember the keys of former secrets, so that they can
+/// still find the grants that were stored under them. The key with the oldest time is forgotten
+/// first.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UsedCredentialsKey {
     pub(crate) key: [u8; 32],
@@ -145,12 +146,15 @@ pub enum Subject {
     /// A grant for less than the whole repository, which ends whenever the grantee's
     /// [`Self::Access`] is withdrawn. The text is one of:
     ///
-    /// - the name of a *class*, which is a group of a hub's files that one grant covers;
+    /// - the name of a *class* of content that one grant covers, such as `files` for all files of a
+    ///   hub's repository;
     /// - the path of one of a hub's files, which begins with a slash;
     /// - [`MANIFESTS_ONLY_CLASS`];
     /// - the digest of an image's manifest.
     NarrowAccess(Grantee, String),
-    /// Whether the upstream has served a client that has signed in with this scheme.
+    /// Whether the upstream has served a client that has signed in with this scheme. In a
+    /// repository's scope, only clients with credentials count. In a server's scope, the fact
+    /// decides how the agent tells clients to sign in during an outage.
     SignIn(SignInScheme),
     /// The repository as image names spell it, such as `docker.io/library/alpine`. It is recorded
     /// only for trusted registries.
@@ -171,7 +175,8 @@ pub enum Subject {
     /// A hub's description of one file. The text has the file's revision and path.
     File(String),
     /// A small response whose body is a blob in the cache, or one of this node's own records, such
-    /// as the list of outages for its successor. See also [`Self::possession`].
+    /// as the list of the upstreams that are down, which it leaves for its successor. See also
+    /// [`Self::possession`].
     Document(String),
     /// The text decides the meaning. With a URL, the fact says whether an agent has reached that
     /// token service. With a path, the fact is the *baseline* for probes: the response that a probe
@@ -208,15 +213,15 @@ impl Subject {
         }
     }
 
-    /// Returns the subject of one page of a hub's listing of the folder `path`. `query` comes from
-    /// the query string of the request.
+    /// Returns the subject of one page of a hub's listing of the folder `path`. `query` is the
+    /// request's query string in a canonical form.
     #[must_use]
     pub fn hub_listing(query: &str, revision: &str, path: &str) -> Self {
         Self::Document(format!("{HUB_LISTING_PREFIX}{query} {revision} {path}"))
     }
 
-    /// Returns the subject of a hub's description of a revision. `query` comes from the query
-    /// string of the request.
+    /// Returns the subject of a hub's description of a revision. `query` is the request's query
+    /// string in a canonical form.
     #[must_use]
     pub fn hub_description(query: &str, revision: &str) -> Self {
         Self::Document(format!("{HUB_DESCRIPTION_PREFIX}{query} {revision}"))
@@ -265,7 +270,7 @@ impl Subject {
         }
     }
 
-    /// Returns the grantee, if this is a grant.
+    /// Returns the grantee, if this is a grant or says whether a server accepts a password.
     pub(crate) fn grantee(&self) -> Option<Grantee> {
         match self {
             Self::Access(grantee) | Self::NarrowAccess(grantee, _) => Some(*grantee),
@@ -296,7 +301,7 @@ pub enum FactValue {
     Yes,
     /// The subject is true until this time.
     Until(WallTime),
-    /// A manifest.
+    /// A manifest's digest, media type and length. The subject need not be a tag.
     Manifest(ResolvedTag),
     /// A blob and its length.
     Blob(Digest, u64),
@@ -413,8 +418,8 @@ impl Fact {
     }
 
     /// Merges another fact about the same subject. Of two different values, the newer one stays.
-    /// `other` wins a tie, because a node records the responses that it gets from the upstream in
-    /// the order of their arrival.
+    /// `other` always wins a tie. A node merges the upstream's responses in the order of their
+    /// arrival, so among those, `other` is the later one.
     pub(crate) fn merge(&mut self, other: Self) {
         self.withdrawn_at = self.withdrawn_at.max(other.withdrawn_at);
         if self.last_value == other.last_value {
@@ -492,9 +497,10 @@ impl SentFacts {
         ClockOffset { behind, ahead }
     }
 
-    /// Adds the time from `sent_at` to `now` to the time of each withdrawal that is in force. This
-    /// is for a sender whose clock could not be measured, and assumes that its clock is behind. If
-    /// that is wrong, a withdrawal looks too new, which is safe because it can only deny access.
+    /// Adds the time from `sent_at` to `now` to the time of each withdrawal that is newer than its
+    /// fact's value. This is for a sender whose clock could not be measured, and assumes that its
+    /// clock is behind. If that is wrong, a withdrawal looks too new, which is safe because it can
+    /// only deny access.
     pub(crate) fn favour_withdrawals(&mut self, now: WallTime) {
         for (_, fact) in &mut self.facts {
             if fact.withdrawn_at > fact.confirmed_at {
@@ -525,7 +531,8 @@ pub(crate) struct ClockOffset {
 /// What the receiver does with the facts of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum FactPurpose {
-    /// It stores them, and replies with what it knew before.
+    /// It stores them, and replies with what it knew before. If the facts are empty, the request is
+    /// thus a mere question.
     Store,
     /// It stores any rejection of a password. It stores another fact only if that could override a
     /// fact which it already has. It replies with what it knew before.

@@ -6,7 +6,8 @@
 //! repository's private blob, by listing its digest. The resulting fact looks like any other.
 //!
 //! A claim is erased if the blob is a layer of another repository's image, or was not pulled to
-//! this node. If an erased claim was true, the next pull of the blob records it again.
+//! this node. If an erased claim was true, the next pull of the blob records it again. An untrusted
+//! registry's claim stays if the blob is cached for one repository alone.
 //!
 //! If this node has pulled a blob that only artifacts list, all claims to that blob stay. Only the
 //! registry can tell a false claim from a Helm chart that was copied to a second repository. And
@@ -44,10 +45,12 @@ pub(crate) async fn forget_unchecked_blob_claims(fact_store: &FactStore, content
         for blob in recorded_blobs(facts) {
             if !listed.checked_on_push.contains(&blob.digest) && !is_repository_scoped(blob.digest)
             {
+                let is_in_runtime = content.runtime_stored_at(blob).await.is_some();
                 // A blob in the runtime's store counts as pulled for this repository only if the
                 // runtime also has a manifest of this repository that lists the blob.
-                let is_unlisted_runtime_blob = content.runtime_stored_at(blob).await.is_some()
-                    && !listed.in_runtime_manifests.contains(&blob.digest);
+                let is_unlisted_runtime_blob =
+                    is_in_runtime && !listed.in_runtime_manifests.contains(&blob.digest);
+                // `has_all` looks both in the cache and in the runtime's store.
                 let was_pulled = !is_unlisted_runtime_blob && content.has_all(&[blob]).await;
                 claims.push((scope, blob, was_pulled));
             }
@@ -60,6 +63,7 @@ pub(crate) async fn forget_unchecked_blob_claims(fact_store: &FactStore, content
             to_erase.push((scope, Subject::Blob(blob.digest)));
         }
     }
+    // Unlike a withdrawal, this does not record that the registry lacks the blobs.
     fact_store.erase_values(to_erase);
 }
 
@@ -90,7 +94,9 @@ async fn listed_blobs(facts: &BTreeMap<Subject, Fact>, content: &ContentStore) -
     for (subject, fact) in facts {
         if let (Subject::Manifest(_), Some(FactValue::Manifest(resolved))) =
             (subject, &fact.last_value)
-            && let Some(body) = content.read_manifest_or_config((*resolved).into()).await
+            && let Some(body) = content
+                .read_manifest_or_config(ImageContent::from(*resolved))
+                .await
             && let Some(manifest) = ImageManifest::parse(media_type(resolved.media_type), &body)
         {
             let checked = manifest.blobs_checked_on_push().iter();
@@ -98,7 +104,7 @@ async fn listed_blobs(facts: &BTreeMap<Subject, Fact>, content: &ContentStore) -
                 .checked_on_push
                 .extend(checked.map(|blob| blob.digest));
             if content
-                .runtime_stored_at((*resolved).into())
+                .runtime_stored_at(ImageContent::from(*resolved))
                 .await
                 .is_some()
             {
@@ -157,6 +163,8 @@ mod tests {
             move_to_cache(&content, item).await;
         }
         // The cache uses this kind of task ID for a blob that it has for one repository alone.
+        // `claimed` refers to the upstream's claim to serve this digest, and not to an artifact's.
+        // `upstream_hash` identifies that upstream.
         let upstream_hash = [1; 16];
         let task = TaskId::claimed(
             repository_scoped.digest.as_bytes().try_into().unwrap(),
@@ -166,7 +174,8 @@ mod tests {
         std::fs::remove_file(path.join("sha256").join(elsewhere.digest.hex())).unwrap();
         // Each row has a repository, the blob that it lists, and whether the fact about that blob
         // stays. Only the repositories that begin with `r/` get a `Subject::TrustedRepositoryName`.
-        // Only `r/image` has an image, and the others have artifacts.
+        // Only `r/image` has an image, and the others have artifacts. Any distinct scopes will do,
+        // so the names serve as servers.
         let repositories = [
             ("r/image", layer, true),
             ("r/forged-layer", layer, false),

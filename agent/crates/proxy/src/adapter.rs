@@ -39,8 +39,9 @@ pub(crate) trait Adapter: Send + Sync {
         client_request: &'a ClientRequest,
     ) -> BoxFuture<'a, Result<Description, Failure>>;
 
-    /// Describes the request's route for `outage::failover`. Returns `None` if the request must not
-    /// be repeated, or if this kind of request never gets a stale response.
+    /// Tells `outage::failover` which servers the request depends on, and who asks for what.
+    /// Returns `None` if the request must not be repeated, or if this kind of request never gets a
+    /// stale response.
     fn route_info(&self) -> Option<RouteInfo> {
         None
     }
@@ -76,9 +77,9 @@ pub(crate) trait Adapter: Send + Sync {
         None
     }
 
-    /// Prepares the final outcome for the client, for example by making the agent the realm of a
-    /// challenge. The `ClientRequest` is the client's own, even if the outcome stems from another
-    /// request, such as the one to a pull-through cache.
+    /// Prepares the final outcome for the client, for example by rewriting a challenge so that it
+    /// names the agent as the token service. The `ClientRequest` is the client's own, even if the
+    /// outcome stems from another request, such as the one to a pull-through cache.
     fn finish<'a>(&'a self, _: &'a ClientRequest, _: &'a mut Outcome) -> BoxFuture<'a, ()> {
         Box::pin(async move {})
     }
@@ -98,7 +99,7 @@ pub(crate) struct Services {
     /// through the swarm. Such a URL is served through the swarm too, whatever the operator's rules
     /// say about it.
     pub(crate) swarm_redirect_targets: LruTable<blake3::Hash, (), REDIRECTS_MAX>,
-    /// This node's pulls, through which content is read from the swarm.
+    /// Reads content from the swarm.
     pub(crate) blobs: Arc<dyn BlobProvider>,
     pub(crate) metrics: Arc<Metrics>,
 }
@@ -137,7 +138,8 @@ pub(crate) struct Content {
     /// The grant that lets the client read it from the swarm, or the reason that the upstream must
     /// serve it.
     pub(crate) grant: Result<Grant, MissReason>,
-    /// Set if a client that resumes could get the rest of another version.
+    /// Set if a client that resumes could get the rest of another version, because the URL does not
+    /// name one version. An example is a hub's file that is requested by branch.
     pub(crate) version_guard: Option<VersionGuard>,
 }
 
@@ -148,9 +150,9 @@ pub(crate) enum ContentKind {
         /// URL has a query, because the query may contain credentials that `ClientIdentity` does
         /// not cover.
         client: Option<ClientIdentity>,
-        /// Whether the registry has confirmed that this client gets the blob. If it has not, wrong
-        /// bytes need not mean a damaged blob. They may be a sign-in page, which some registries
-        /// send for any digest.
+        /// Whether the registry has granted this client the blob, even if that grant has ended or
+        /// `Content::grant` is an error. If it has not, wrong bytes need not mean a damaged blob.
+        /// They may be a sign-in page, which some registries send for any digest.
         is_confirmed: bool,
     },
     File,

@@ -98,8 +98,9 @@ pub(crate) fn full(bytes: impl Into<Bytes>) -> ResponseBody {
         .boxed_unsync()
 }
 
-/// Creates a response body from `chunks`. If `length` is known, the body fails unless it can yield
-/// exactly that many bytes.
+/// Creates a response body from `chunks`. If `length` is known, the body fails if `chunks` ends
+/// early, or if a chunk goes beyond that length. Once it has that many bytes, it polls `chunks` no
+/// further.
 pub(crate) fn streamed(
     chunks: impl Stream<Item = Result<Bytes, BoxError>> + Send + 'static,
     length: Option<u64>,
@@ -219,7 +220,7 @@ pub(crate) enum AbortError {
     ExcessBytes,
 }
 
-/// A body that fails unless its stream has the promised length.
+/// A body that yields exactly the promised length, or fails.
 struct ChunkBody {
     chunks: Chunks,
     /// The bytes that are still due, if the length is known.

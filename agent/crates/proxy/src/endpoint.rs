@@ -21,10 +21,10 @@ pub struct EndpointSettings {
     pub url: Uri,
     /// Whether the operator has set `url`, as opposed to leaving the default.
     ///
-    /// An endpoint with its default URL yields to the registry mirror (`identify::mirror`). A path
-    /// such as `/hf/a` then goes to the mirrored server, if there is one for the request. That
-    /// server is named by the request's `ns` parameter, by the agent's port on which the request
-    /// arrives, or by `registry_mirror.remote`.
+    /// An endpoint with its default URL yields to the registry mirror (`identify::mirror`), which
+    /// forwards any path. If the request is meant for a registry, a path such as `/hf/a` then goes
+    /// to that registry, and not to `url`. The registry is named by the request's `ns` parameter,
+    /// by the agent's port on which the request arrives, or by `registry_mirror.remote`.
     pub is_url_configured: bool,
 }
 

@@ -50,15 +50,15 @@ const WRITE_DELAYS_MAX: u32 = 4;
 /// <https://github.com/containerd/containerd/blob/v2.1.4/docs/cri/config.md>
 const RUNTIME_FILE_OPEN_TIME: Duration = Duration::from_secs(15 * 60);
 
-/// Limit on the waiting jobs, which have up to three open file descriptors each. Beyond it, blobs
-/// are written without waiting. Half of this number is the limit on open files of the runtime.
-/// Beyond that, the job of an offloaded blob ends as soon as nobody uses the blob.
+/// The most jobs that may exist before blobs are written without waiting. Each job has up to three
+/// open file descriptors. If the jobs keep more than half this number of the runtime's files open,
+/// the job of an offloaded blob ends as soon as nobody uses the blob.
 const WAITING_JOBS_MAX: usize = 256;
 
-/// How long the store goes on publishing complete blobs, one at a time, after `Store::close`.
-/// The limit is short because a service manager, or the agent that replaces this one, is waiting.
-/// The blobs that are not published by then are hashed again at the next start.
-const CLOSE_TIME_MAX: Duration = Duration::from_secs(5);
+/// How long the store goes on publishing complete blobs, one at a time, after `Store::close`. The
+/// limit is short because a service manager, or the agent that replaces this one, is waiting. The
+/// blobs that are not published by then are still written, but are hashed again at the next start.
+const PUBLISH_AFTER_CLOSE_MAX: Duration = Duration::from_secs(5);
 
 /// The length of a *burst*: the bytes between two syncs of a write that [`WritePace`] spreads over
 /// time. Another program's sync has to wait for at most this many of the cache's bytes.
@@ -72,7 +72,7 @@ const SLEEP_FACTOR: u32 = 3;
 const SLEEP_MAX: Duration = Duration::from_secs(1);
 
 /// Gives a blob a write buffer before its first piece, unless buffering is disabled, the blob is
-/// small, or the store is stopping. Blocking.
+/// small, no memory is available, or the store is stopping. Blocking.
 pub(super) fn begin_buffering(blob: &Arc<Blob>, files: &Arc<BlobFiles>) {
     let context = &blob.context;
     if context.settings.write_delay.is_zero()
@@ -82,8 +82,8 @@ pub(super) fn begin_buffering(blob: &Arc<Blob>, files: &Arc<BlobFiles>) {
     {
         return;
     }
-    let configured_buffer_bytes = context.settings.write_buffer_bytes;
-    let buffer = WriteBuffer::new(blob.task(), configured_buffer_bytes, &context.buffer_usage);
+    let all_buffers_bytes_max = context.settings.write_buffer_bytes;
+    let buffer = WriteBuffer::new(blob.task(), all_buffers_bytes_max, &context.buffer_usage);
     if let Some(buffer) = buffer {
         files.set_buffer(buffer);
         schedule(blob, files);
@@ -160,7 +160,8 @@ impl WritebackJob {
             }
             // A read does not verify a piece again if it has been verified recently. Such a
             // verification normally expires only when the files are closed and reopened. This job
-            // keeps the files open, so it has to expire the verifications itself.
+            // keeps the runtime's file open for a long time, so it has to expire the old
+            // verifications itself.
             if self.offloaded_at.is_some() {
                 self.files.expire_checks();
             }
@@ -193,8 +194,9 @@ impl WritebackJob {
     async fn is_in_runtime(&self) -> bool {
         let context = Arc::clone(&self.context);
         let task = self.files.task;
-        // The runtime names its files by digest, and `content()` is `None` for a task without one.
-        if context.directory.runtime_blob_dir().is_none() || task.content().is_none() {
+        // The runtime names its files by digest.
+        let has_content_digest = task.content().is_some();
+        if context.directory.runtime_blob_dir().is_none() || !has_content_digest {
             return false;
         }
         let length = self.files.geometry.length();
@@ -223,8 +225,8 @@ impl WritebackJob {
             let since_last_piece = clock::since(state.last_piece_stored_at);
             (state.status(), state.area, idle_time, since_last_piece)
         });
-        let is_on_disk = area == CacheArea::Blobs || blob.is_in_held_file();
-        if matches!(status, BlobStatus::Poisoned | BlobStatus::Gone) || is_on_disk {
+        let needs_no_write = area == CacheArea::Blobs || blob.is_in_held_file();
+        if matches!(status, BlobStatus::Poisoned | BlobStatus::Gone) || needs_no_write {
             return WritebackStep::End;
         }
         let is_stopping = context.stopping.load(Ordering::Relaxed);
@@ -291,9 +293,9 @@ impl WritebackJob {
         match step {
             WritebackStep::Wait => true,
             WritebackStep::ReleaseSpace => {
-                // The disk lock keeps an eviction from seeing the space as free before it is
-                // counted in `released_reservation_bytes`. The blob needs that space again if it is
-                // written.
+                // The disk lock, which is held to create, move or remove files, keeps an eviction
+                // from seeing the space as free before it is counted in
+                // `released_reservation_bytes`. The blob needs that space again if it is written.
                 let _disk_lock = lock(&store.context.disk_lock);
                 self.set_released_bytes(self.files.release_space_of_buffered_pieces());
                 true
@@ -375,9 +377,10 @@ impl WritebackJob {
             state.awaits_writeback = false;
             state.status()
         });
+        // `Store::close` sets this time, together with `stopping`.
         let closing_since = self.context.closing_since.get();
         let is_past_close_deadline =
-            closing_since.is_some_and(|since| since.elapsed() >= CLOSE_TIME_MAX);
+            closing_since.is_some_and(|since| since.elapsed() >= PUBLISH_AFTER_CLOSE_MAX);
         if status == BlobStatus::Complete && !is_past_close_deadline {
             publish::publish(&blob, &self.files);
         }
@@ -475,8 +478,9 @@ impl Store {
         self.context.buffer_usage.bytes()
     }
 
-    /// Writes a pinned blob into the cache now, from memory or from the runtime's file. The blob
-    /// then survives a crash, and the runtime's deletion of that file. Readers are not interrupted.
+    /// Writes a blob into the cache now, from memory or from the runtime's file. It does not pin
+    /// the blob. The blob then survives a crash, and the runtime's deletion of that file. Readers
+    /// are not interrupted.
     ///
     /// # Errors
     /// Fails if the cache is full, the disk fails, or the blob is gone.
@@ -485,6 +489,7 @@ impl Store {
         let store = Arc::clone(self);
         let persist = move || {
             let mut pace = WritePace::FULL_SPEED;
+            // This does nothing unless the blob is served from the runtime's file.
             store.copy_into_cache(&blob, &mut pace)?;
             if blob.with_state(|state| state.area) == CacheArea::Partial {
                 let files = blob.files()?;
@@ -504,8 +509,9 @@ impl Store {
         self.context.run_blocking(persist).await?
     }
 
-    /// Makes readers wait for a slow disk, so that every blob ends up in the cache. No blob then
-    /// becomes stream-only, or is dropped from the write buffer.
+    /// Makes readers wait for a slow disk. No blob then becomes stream-only, or is dropped to free
+    /// memory for write buffers. This does not keep a job from offloading a blob, or from dropping
+    /// a redundant one.
     pub fn require_every_blob_cached(&self) {
         self.context
             .requires_every_blob_cached
@@ -536,7 +542,8 @@ impl Store {
     }
 
     /// Frees memory for write buffers by dropping one unused blob: the least recently used, and a
-    /// complete one if possible. Returns whether a blob was dropped. Blocking.
+    /// complete one if possible. This counts as a drop for a slow disk, because the disk has not
+    /// emptied the buffers in time. Returns whether a blob was dropped. Blocking.
     pub(super) fn evict_one_buffered_blob(&self) -> bool {
         if self.context.requires_every_blob_cached() {
             return false;

@@ -31,9 +31,10 @@ const TUNNEL_IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 const SHUTDOWN_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A trusted client, which is one known to be on this machine, may tunnel to hosts that the
-/// configuration does not name, because it can usually reach them directly anyway. These ports are
-/// the exception. They are the ports of remote shells, mail, plain HTTP (which needs no tunnel) and
-/// Kubernetes control (etcd, API server, kubelet). Registries rarely use them.
+/// configuration does not name, because it can usually reach them directly anyway. At these ports,
+/// it may reach only the hosts that the configuration names, like any other client. They are the
+/// ports of remote shells, mail, plain HTTP (which needs no tunnel) and Kubernetes control (etcd,
+/// API server, kubelet). Registries rarely use them.
 ///
 /// A firewall may close these ports to the client's Unix user. The agent runs as another user, so
 /// its tunnel could get around such a rule.

@@ -20,6 +20,9 @@
 //! ServingStale -------------------- nothing can be served ---> AwaitingLastAttempts
 //! ```
 //!
+//! The diagram shows the main paths. A known outage skips `LookingUpStale`. And a client whose
+//! fallback responds gets no stale response: its request ends in `AwaitingLastAttempts`.
+//!
 //! `allow` is the value of `when_registry_down` that serves clients without a grant. The *node
 //! identity* is the cloud role behind the node's credential providers. Its grants also serve
 //! clients without a grant of their own. A request that may use those grants therefore takes the
@@ -31,8 +34,9 @@
 //! model on a hub. Like a tag, it can move.
 //!
 //! A *route* is one way to the upstream: directly, or through a pull-through cache. The client's
-//! *own* route leads to the server that it has asked for. [`Route`] has the rules for a single
-//! route, and `darter_swarm::verdict` those for its verdict.
+//! *own* route leads to the server that it has asked for. Its *via* route leads through a cache
+//! that the operator has configured. [`Route`] has the rules for a single route, and
+//! `darter_swarm::verdict` those for its verdict.
 
 #[cfg(test)]
 mod tests;
@@ -56,7 +60,8 @@ enum Phase {
     /// The upstream is suspect. Retries would only delay the client's error unless the cluster has
     /// a stale response, so the machine first looks for one.
     LookingUpStale,
-    /// Failed attempts are repeated until every route has a final verdict.
+    /// Failed attempts are repeated until every route has failed (`Failover::have_all_failed`), or
+    /// the client's fallback responds.
     Retrying,
     /// The upstream is down for this node, but other members have not confirmed that yet. A client
     /// that has a grant of its own need not wait for them, so the machine looks for a stale
@@ -67,7 +72,7 @@ enum Phase {
     AskingMembers,
     /// A verdict rests only on silence or on a single failure, so the upstream may be working.
     /// Asking it again is worthwhile only if the stale response can be outdated. The machine finds
-    /// that out from the response's [`StaleKind`], and not from any timestamp.
+    /// that out from the response's [`StaleKind`].
     LookingUpStaleKind,
     /// The upstream gets one more chance to say where a tag or branch points now.
     Revalidating,
@@ -136,7 +141,8 @@ pub(crate) struct Candidate {
     /// 429. Otherwise it is `Down`, even if the route has no final verdict yet.
     pub(crate) verdict: Verdict,
     /// The value of `when_registry_down` that this verdict justifies. The adapter for registries
-    /// still applies the configured value if it finds an outage that probes cannot see
+    /// still applies the configured value if it finds that the registry responds to probes but
+    /// cannot serve content, as when it has lost its storage
     /// (`registry::outage::is_back_end_down`).
     pub(crate) policy: WhenRegistryDown,
 }
@@ -167,7 +173,8 @@ pub(crate) enum FinalError {
     /// No attempt has ended, but the probes show that the route is down, and the client may succeed
     /// by asking the registry itself. The error says why the route is down.
     Abandoned(Arc<UpstreamError>),
-    /// The route [`RouteId::Own`] has no result.
+    /// The route [`RouteId::Own`] has no result: it has not been started, or no attempt on it has
+    /// ended.
     NotAttempted,
 }
 
@@ -176,7 +183,8 @@ pub(crate) struct Failover {
     phase: Phase,
     /// The routes that have been started, in that order.
     routes: Vec<Route>,
-    /// The route that is started next, once all started ones are failing.
+    /// The route that has not been started yet. `Route::should_start_next` decides when the started
+    /// one is failing badly enough for that.
     next_route: Option<(RouteId, RouteConfig)>,
     attempts_under_way: usize,
     /// When the routes' verdicts were last computed.
@@ -398,6 +406,7 @@ impl Failover {
         );
         for route in &mut self.routes {
             route.update_verdict(upstreams, now);
+            // A route can depend on several servers, such as a registry and its token service.
             let suspicions = route.take_suspicions(may_serve_stale, upstreams);
             actions.extend(suspicions.into_iter().map(Action::Probe));
             if may_serve_stale && route.retry_if_due(now) {
@@ -426,13 +435,15 @@ impl Failover {
         }
     }
 
-    /// Returns whether no started route can get the client an authoritative response.
+    /// Returns whether no started route can get the client an authoritative response: each has a
+    /// final verdict, and the client could not resolve its tag at a fallback either.
     fn have_all_failed(&self, upstreams: &impl UpstreamView, now: Instant) -> bool {
         let mut routes = self.routes.iter();
         routes.all(|route| route.has_failed_conclusively(upstreams, now))
     }
 
-    /// Returns whether the client has a fallback that responds, and so can resolve its tag there.
+    /// Returns whether the client asks for a tag, and has a fallback that responds and so can
+    /// resolve it.
     fn has_working_fallback(&self, upstreams: &impl UpstreamView) -> bool {
         let mut routes = self.routes.iter();
         routes.any(|route| route.has_working_fallback(upstreams))
@@ -470,8 +481,10 @@ impl Failover {
     /// A client that uses the agent as a mirror tries the registry by itself after an error. A
     /// route that is down is *abandoned* if such a client may succeed that way.
     ///
-    /// A route is *exhausted* once an attempt on it has failed. The exception is a pull-through
-    /// cache that the client does not know of, whose route is exhausted only once it is down.
+    /// A request with two routes also stops waiting once both are *exhausted*, which usually means
+    /// that an attempt on each has failed. A route to a pull-through cache that gets none of the
+    /// client's credentials is instead exhausted when its verdict is `Down`, even if its attempt
+    /// still hangs.
     fn is_waiting_useless(&self, upstreams: &impl UpstreamView) -> bool {
         let is_abandoned = |route: &Route| route.reason_to_abandon(upstreams).is_some();
         self.attempts_under_way == 0

@@ -1,8 +1,9 @@
 //! Recognises the registries that *meter* the GETs of manifests: they count each against a quota,
-//! as Docker Hub does. Only at such a registry does the agent check with a HEAD whether a client
-//! may GET a manifest. At any other registry, the agent sends the GET, for two reasons. The
-//! registry's vulnerability scanner may refuse a GET but allow a HEAD. And the registry may record
-//! that an image was pulled only when it gets a GET.
+//! as Docker Hub does. Only at such a registry does the agent replace a client's GET of a manifest
+//! with a HEAD that checks the client's access, and then serve the manifest from the cache or the
+//! peers. At any other registry, the agent sends the GET, for two reasons. The registry's
+//! vulnerability scanner may refuse a GET but allow a HEAD. And the registry may record that an
+//! image was pulled only when it gets a GET.
 //!
 //! Docker Hub counts no HEAD, and reports its quota in the responses to both methods:
 //! <https://docs.docker.com/docker-hub/usage/pulls/>
@@ -47,7 +48,8 @@ const QUOTA_OWNER_HEADER: HeaderName = HeaderName::from_static("docker-ratelimit
 /// What repositories have reported about their quotas.
 pub(crate) struct Quotas {
     metered: Expiring<Repository>,
-    /// The repositories that have responded to the last GET of a manifest with a 429.
+    /// The repositories that have responded with a 429 to this agent's last GET of a manifest, for
+    /// whichever client. This is only a hint that saves a request, and no client is refused for it.
     exhausted: Expiring<Repository>,
 }
 

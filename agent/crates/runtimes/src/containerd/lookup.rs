@@ -19,7 +19,9 @@ pub(super) struct HostsLookup {
     /// is empty, darter writes no `hosts.toml`.
     pub(super) folders: Vec<PathBuf>,
     /// The whole `config_path`, colons included, if containerd may mistake that list of directories
-    /// for a single path. It does so since version 2.1 (`system::LIST_AS_PATH_SINCE`).
+    /// for a single path: its version is unknown, or at least 2.1 (`system::LIST_AS_PATH_SINCE`).
+    /// darter then puts symlinks below that path, which lead to the registries' directories in
+    /// `folders`.
     pub(super) unsplit_config_path: Option<PathBuf>,
     /// The registry credentials in containerd's configuration. containerd sends them to no mirror,
     /// so `hosts.toml` passes them to the agent in a sealed header.
@@ -27,8 +29,8 @@ pub(super) struct HostsLookup {
     /// The text that tells the operator when containerd will read these directories, or what to do
     /// first. With `None`, the operator gets the default instructions of the module `restart`.
     pub(super) next_steps: Option<String>,
-    /// The problem to report if pulls are known to bypass the agent until the operator has followed
-    /// `next_steps`.
+    /// The problem to report if pulls are known not to reach the agent until the operator has
+    /// followed `next_steps`.
     pub(super) problem: Option<Problem>,
     /// Messages for the operator.
     pub(super) notes: Vec<String>,
@@ -45,7 +47,7 @@ impl HostsLookup {
         }
     }
 
-    /// Returns a lookup with the directories of `config_path`, and nothing else.
+    /// Returns a lookup with the directories of `config_path`. Its other fields are empty.
     pub(super) fn from_settings(settings: &ContainerdSettings) -> anyhow::Result<Self> {
         let (file, paths) = settings
             .config_path()
@@ -59,8 +61,9 @@ impl HostsLookup {
     /// Returns the settings that containerd applies to the registry `name`. `root` is where this
     /// process sees the host's file system.
     pub(super) fn find(&self, root: &FsRoot, name: &str) -> anyhow::Result<HostsConfig> {
-        let (first_folder, other_folders) = self.folders.split_first().context("no config_path")?;
-        HostsConfig::find(root, first_folder, other_folders, name)
+        let (first_folder, fallback_folders) =
+            self.folders.split_first().context("no config_path")?;
+        HostsConfig::find(root, first_folder, fallback_folders, name)
     }
 }
 

@@ -38,16 +38,18 @@ const RATE_WINDOW: Duration = Duration::from_secs(5);
 /// that were written for Dragonfly v1.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum BypassReason {
-    /// The user has chosen to bypass the agent, or has set options that require a direct
-    /// connection, such as `--insecure`. This variant is also used for a model whose hub is on this
-    /// machine's loopback, if the agent is on another machine and so cannot reach that hub.
+    /// The user has asked for a direct connection, other than with `--agent none`, or has set
+    /// options that require one, such as `--insecure`. This variant is also used for a model whose
+    /// hub is on this machine's loopback, if the agent is on another machine and so cannot reach
+    /// that hub.
     Asked,
     /// The user passed `--agent none`.
     NoAgent,
     /// The URL is on an agent's endpoint for models (`/hf`). That agent then takes the place of the
     /// upstream: it is asked directly and not as a proxy, and there is no fallback.
     Endpoint,
-    /// The agent is unreachable, or sent no response in time.
+    /// The request to the agent has failed without an error status, usually because the agent is
+    /// unreachable or sent no response in time.
     Unreached,
     /// The agent returned an error status.
     Refused,
@@ -75,7 +77,8 @@ pub(super) enum TransferEvent<'a> {
 }
 
 impl TransferEvent<'_> {
-    /// Returns the event as `dfget --verbose` writes it to the log.
+    /// Returns the event as `dfget --verbose` writes it to the log. Users see these texts, so they
+    /// do not follow the variants' names.
     pub(super) fn log_text(&self) -> String {
         match self {
             Self::UsingAgent(address) => format!("Agent({address:?})"),
@@ -127,6 +130,7 @@ pub(super) struct Transfer<'a> {
     /// The agent's address, or the reason for bypassing it.
     pub(super) agent: Result<&'a str, BypassReason>,
     pub(super) upstream: &'a DirectClient,
+    /// The limits on the download rate.
     pub(super) limits: &'a mut GetLimits,
     pub(super) meter: &'a TransferMeter,
     pub(super) on_event: &'a (dyn Fn(&TransferEvent<'_>) + Sync),
@@ -397,10 +401,10 @@ fn continues_partial_file(
         && sink.length().is_none_or(|length| length == file_length)
 }
 
-/// Returns whether the request has a signature that covers its `Range` header, as Azure Storage's
-/// `SharedKey` does. The agent's first requests to the upstream have another `Range` than this
-/// command's request, which makes the signature invalid. A refusal that the agent relays therefore
-/// says nothing about a direct request.
+/// Returns whether the request has Azure Storage's `SharedKey` signature, which covers its `Range`
+/// header. The agent does not simply pass this command's request on, but sends the upstream
+/// requests with a `Range` of its own, for which the signature is invalid. A refusal that the agent
+/// relays therefore says nothing about a direct request.
 fn has_signed_range(headers: &HeaderMap) -> bool {
     let scheme = headers
         .get(AUTHORIZATION)
@@ -410,7 +414,8 @@ fn has_signed_range(headers: &HeaderMap) -> bool {
 
 /// Returns whether a retry may succeed after this status.
 fn is_transient(status: StatusCode) -> bool {
-    // The duration is the pause that the response asks for, which does not affect `is_outage`.
+    // `is_outage` includes rate limits (429). The duration is the pause that the response asks for,
+    // which does not affect the result.
     let error_class = ErrorClass::from_status(status.as_u16(), Duration::ZERO);
     error_class.is_some_and(ErrorClass::is_outage) || status == StatusCode::REQUEST_TIMEOUT
 }

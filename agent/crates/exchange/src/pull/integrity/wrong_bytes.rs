@@ -33,8 +33,9 @@ use crate::pull::pulls::Pulls;
 use crate::pull::request::Intent;
 
 /// The limit on the pieces in one [`DamageNotice`], the message that tells a member of wrong bytes.
-/// Of a copy with more pieces, a notice names only this many.
-const WRONG_PIECES_MAX: usize = 64;
+/// A `WrongPieces` notice identifies a wrong copy by a sample of its pieces, each of which may be
+/// right in itself.
+const NOTICE_PIECES_MAX: usize = 64;
 
 /// The `member_count` with which `notify` sends a notice to every member.
 const ALL_MEMBERS: usize = usize::MAX;
@@ -59,7 +60,7 @@ pub struct Evidence {
     pub(in crate::pull) copies: Vec<WrongCopy>,
     /// Whether a running pull will discard this node's copy itself. If so, `report_wrong_bytes`
     /// leaves that copy alone, and the pull keeps its lease while the other members are told to
-    /// discard theirs. The lease keeps those members from fetching the leased pieces in the
+    /// discard their copies. The lease keeps those members from fetching the leased pieces in the
     /// meantime, and so from completing their wrong copies.
     pub(in crate::pull) pull_will_discard_own_copy: bool,
 }
@@ -98,13 +99,13 @@ impl WrongCopy {
         }
     }
 
-    /// Returns up to `WRONG_PIECES_MAX` pieces to compare with another copy. If the pieces of that
+    /// Returns up to `NOTICE_PIECES_MAX` pieces to compare with another copy. If the pieces of that
     /// copy are known, the result has only pieces that both copies have.
     fn sample(&self, other_copy: Option<&Bitmap>) -> Vec<(PieceIndex, PieceDigest)> {
         let pieces = self.pieces.iter().copied();
         let shared =
             pieces.filter(|(piece, _)| other_copy.is_none_or(|other| other.contains(*piece)));
-        shared.take(WRONG_PIECES_MAX).collect()
+        shared.take(NOTICE_PIECES_MAX).collect()
     }
 }
 
@@ -114,7 +115,8 @@ pub(in crate::pull) fn resume_offset_max(geometry: &Geometry, sizes: &Sizes) -> 
     // download, and the last piece of a whole download. Either may have happened, so the greater
     // offset counts.
     let resumed_download_reach = geometry.length().saturating_sub(sizes.withheld_bytes);
-    resumed_download_reach.max(geometry.offset(geometry.last()))
+    let last_piece = geometry.last();
+    resumed_download_reach.max(geometry.offset(last_piece))
 }
 
 /// Acts on `evidence`. If clients may have received wrong bytes, the homes record the damage. If
@@ -167,7 +169,8 @@ pub async fn report_wrong_bytes(pulls: &Pulls, task: TaskId, evidence: Evidence)
     join_all(notices).await;
 }
 
-/// Checks a client's request for `range` of a task that is `length` bytes long.
+/// Checks a client's request for `range` of a task that is `length` bytes long. `intent` says,
+/// among other things, whether the client may append the range to bytes that it already has.
 ///
 /// # Errors
 /// [`PullError::UnsafeResume`] if it resumes a download that may contain wrong bytes.
@@ -188,13 +191,13 @@ pub async fn check_resumption(
             .damage_log
             .refuses_resumption(task, offset, clock::now())
     };
-    // A range that may resume a download is an `OpenEnded` if it has no end, and a
-    // `Closed` if it names the file's last byte. A short range that names the last byte is
-    // usually a `ShortFinal` instead.
+    // Only a range that reaches the end of the file may resume a download. It is `OpenEnded` if the
+    // client has named no last byte. Otherwise it is `Closed` if it is too long for an archive's
+    // table of contents, or if the client is known to resume that way. The rest are `ShortFinal`.
     //
-    // With `None` as the offset, the two closures refuse only shortly after the damage was
-    // recorded. That is the rule for a `Closed`, because it may also be the last request of a
-    // new download that goes range by range.
+    // With `None` as the offset, the two closures refuse only during a short first part of the
+    // usual time (`damage_log::CLOSED_RANGE_REFUSAL_TTL`). That is the rule for a `Closed`, because
+    // it may also be the last request of a new download that goes range by range.
     let is_refused = match Resumption::classify(intent, range, length, pulls.sizes()) {
         Some(Resumption::OpenEnded) => homes_refuse(Some(range.start)).await,
         Some(Resumption::Closed) => homes_refuse(None).await,
@@ -291,7 +294,7 @@ pub(crate) async fn handle_notice(pulls: &Pulls, notice: &DamageNotice) -> bool 
 /// Returns which pieces of the task each member has, so that the notice to that member can name
 /// some of those. Returns an empty map if one notice can name all pieces.
 async fn pieces_by_holder(pulls: &Pulls, copy: &WrongCopy) -> BTreeMap<NodeId, Bitmap> {
-    if copy.pieces.len() <= WRONG_PIECES_MAX {
+    if copy.pieces.len() <= NOTICE_PIECES_MAX {
         return BTreeMap::new();
     }
     let holder = |finding| match finding {
@@ -328,9 +331,10 @@ async fn discard(pulls: &Pulls, copies: &[WrongCopy]) -> bool {
     discarded.await.unwrap_or_default()
 }
 
-/// Returns whether this node's copy of the task has one of the wrong pieces. For a task with a
-/// digest, a copy does not count if it has matched that digest, or if it is being pulled whole and
-/// will soon be checked.
+/// Returns whether this node's copy of the task counts as wrong, because it has one of the pieces
+/// that `copy` lists. There are two exceptions. For a task with a digest, a copy does not count if
+/// it has matched that digest, or if it is being pulled whole and will soon be checked. For a task
+/// without one, any copy counts while it is being pulled shortly after damage was recorded.
 async fn has_wrong_copy(pulls: &Pulls, copy: &WrongCopy) -> bool {
     let task = &copy.task;
     let Some(blob) = pulls.context.store.find(task) else {
@@ -342,11 +346,12 @@ async fn has_wrong_copy(pulls: &Pulls, copy: &WrongCopy) -> bool {
             .integrity
             .damage_log
             .refuses_resumption(*task, None, clock::now());
+    let has_digest = task.content().is_some();
     // For a file without a digest, recent damage may mean that its bytes did not match the checksum
     // that an S3 store sends with an object. A running pull may then be about to store one of the
     // wrong pieces, and without a digest no later check would catch that. So the copy counts as
     // wrong already.
-    if has_recent_damage && task.content().is_none() && pulls.running.get(task).is_some() {
+    if has_recent_damage && !has_digest && pulls.running.get(task).is_some() {
         return true;
     }
     let is_or_will_be_verified =
@@ -354,7 +359,7 @@ async fn has_wrong_copy(pulls: &Pulls, copy: &WrongCopy) -> bool {
     for (piece, digest) in copy.sample(Some(&blob.stored_pieces())) {
         let stored_piece = blob.read_piece(piece).await;
         if stored_piece.is_ok_and(|(proof, _)| proof.digest == digest) {
-            return task.content().is_none() || !is_or_will_be_verified();
+            return !has_digest || !is_or_will_be_verified();
         }
     }
     false
