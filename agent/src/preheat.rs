@@ -41,8 +41,9 @@ pub use self::job::{PreheatContext, PreheatKind, PreheatRequest};
 use self::job::{PreheatJob, PreheatQueues, content_id, preheat_id};
 pub use self::status::{NodeUnpack, PreheatPhase, PreheatReply, PreheatStatus};
 
-/// The limit on concurrent preheats. Those with the same `PreheatRecord::content_id` count as one.
-/// A preheat beyond the limit is refused, and can be retried.
+/// The limit on concurrent preheats. Those that differ only in their headers (see
+/// `PreheatRecord::content_id`) count as one. A preheat beyond the limit is refused, and can be
+/// retried.
 const RUNNING_MAX: usize = 16;
 
 /// A preheat is *unpacking* while it waits for nodes to unpack its image into containerd's
@@ -64,7 +65,8 @@ const SUCCESS_TTL: Duration = Duration::from_secs(60);
 pub(crate) const PREHEAT_TIMEOUT: Duration = Duration::from_secs(6 * 3600);
 
 /// The error of a preheat that has ended because its agent stopped. `darter preheat` recognises
-/// this text, which is the same in every release.
+/// this text, which is the same in every release. A cancelled preheat ends with it too, but is
+/// forgotten, so the text then shows only in the log.
 pub const AGENT_STOPPED_MESSAGE: &str = "it was stopped";
 
 /// The end of the error message with which the API answers a query for a cancelled preheat. It
@@ -99,7 +101,7 @@ impl PreheatError {
 /// The result of a request, with the preheat's ID.
 #[derive(Debug, PartialEq, Eq)]
 pub enum PreheatStartOutcome {
-    /// The preheat is running.
+    /// The preheat has been started, or the same preheat was running already.
     Started(String),
     /// The same preheat has succeeded recently.
     RecentlySucceeded(String),
@@ -107,12 +109,13 @@ pub enum PreheatStartOutcome {
 
 /// A running or finished preheat.
 struct PreheatRecord {
-    /// A hash of the preheat's request without its headers, which may contain credentials. Preheats
-    /// *of the same content* are those for which it is equal.
+    /// A hash of the preheat's request, and of whether it unpacks. It leaves out the request's
+    /// headers, which may contain credentials. Preheats *of the same content* are those for which
+    /// it is equal.
     content_id: String,
     /// The locks that the running preheats of the same content share. With them, only one of those
     /// preheats at a time tells other nodes to fetch or unpack that content.
-    queues: Weak<PreheatQueues>,
+    content_locks: Weak<PreheatQueues>,
     started: SystemTime,
     /// When the preheat ended, and its result. `None` while it runs.
     ended: Option<(SystemTime, Result<(), String>)>,
@@ -127,7 +130,9 @@ pub struct Preheats {
     records_by_id: Mutex<LruCache<String, PreheatRecord>>,
     /// The IDs of preheats that were cancelled while they ran.
     cancelled: Mutex<LruCache<String, ()>>,
-    /// A secret that is hashed into the IDs; see [`preheat_id`].
+    /// A preheat's ID is its content ID, hashed with the request's headers if there are any. IDs
+    /// are logged, so this secret is hashed in too. Otherwise a reader of the log could test
+    /// guessed passwords against them.
     salt: [u8; 32],
     jobs: TaskTracker,
     stopping: CancellationToken,
@@ -207,11 +212,12 @@ impl Preheats {
         let mut with_same_content = records
             .iter()
             .filter(|(_, record)| record.content_id == content_id);
-        let queues = with_same_content.find_map(|(_, record)| record.queues.upgrade());
-        let queues = queues.unwrap_or_default();
+        let content_locks =
+            with_same_content.find_map(|(_, record)| record.content_locks.upgrade());
+        let content_locks = content_locks.unwrap_or_default();
         let record = PreheatRecord {
             content_id,
-            queues: Arc::downgrade(&queues),
+            content_locks: Arc::downgrade(&content_locks),
             started: SystemTime::now(),
             ended: None,
             progress: progress.clone(),
@@ -223,7 +229,7 @@ impl Preheats {
         let this = self.clone();
         let job_id = id.clone();
         self.jobs.spawn(async move {
-            let work = job.run(&this.context, &queues, &progress);
+            let work = job.run(&this.context, &content_locks, &progress);
             let work = tokio::time::timeout(PREHEAT_TIMEOUT, work);
             let ended = match stop.run_until_cancelled(work).await {
                 // If the preheat fails while it is being stopped, its own error is replaced,
@@ -359,7 +365,7 @@ mod tests {
     }
 
     #[test]
-    fn preheats_that_only_unpack_have_a_limit_of_their_own() {
+    fn unpacking_preheats_count_as_running_only_beyond_unpacking_max() {
         for (fetching, unpacking, should_be_busy) in [
             (RUNNING_MAX, 0, true),
             (RUNNING_MAX - 1, UNPACKING_MAX, false),

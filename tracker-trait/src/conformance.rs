@@ -2,7 +2,7 @@
 //! the in-memory tracker and the agent's tracker, which calls homes over real sockets, pass it.
 //!
 //! The suite's methods name a member by its index in `Subjects::members`. For example,
-//! `self.register(0, task, None)` registers the first member, which states no pieces.
+//! `self.register(0, task, None)` registers the first member, which does not say what it has.
 //!
 //! The suite is `async` and runs on the caller's executor.
 //!
@@ -19,7 +19,7 @@ use crate::{
     ReportPieceRequest, ServiceDownRequest, TaskId, Tracker, TrackerError,
 };
 
-/// Three members of one cluster, and the home that they all call.
+/// The trackers under test: three members of one cluster, and the home that they all call.
 #[derive(Debug)]
 pub struct Subjects<T> {
     /// Each member's id, and the tracker through which that member calls the home.
@@ -126,7 +126,9 @@ impl<T: Tracker> Suite<'_, T> {
         Ok(response.neighbours)
     }
 
-    /// Makes one PullPiece call, in which the member lacks all pieces.
+    /// Makes one PullPiece call. `lacking` lists the wanted pieces that no neighbour offers, here
+    /// all. The call has no `have`, so the home goes by what the member has registered and
+    /// reported. It also leaves open which `registry` the member fetches from.
     async fn pull_piece(
         &self,
         member: usize,
@@ -156,7 +158,8 @@ impl<T: Tracker> Suite<'_, T> {
     }
 
     /// Reports that the member has `pieces`, which it may have fetched under `lease`. Returns the
-    /// state of that lease.
+    /// state of that lease for this member, which is also `Over` if the lease is another member's.
+    /// The report asks for no `pause` of the upstream.
     async fn report(
         &self,
         member: usize,
@@ -264,6 +267,7 @@ impl<T: Tracker> Suite<'_, T> {
             self.report(0, task, Some(first), vec![]).await? == LeaseState::Held,
             "an empty report renews a lease",
         )?;
+        // The lease goes on for member 0, which holds it.
         ensure(
             self.report(1, task, Some(first), vec![]).await? == LeaseState::Over,
             "only the member that has a lease can renew it",
@@ -276,6 +280,7 @@ impl<T: Tracker> Suite<'_, T> {
             "a lease ends with its last piece",
         )?;
         match self.pull_piece(1, task, CANNOT_FETCH).await? {
+            // `Pieces` says which peers have which pieces.
             PullPieceResponse::Pieces(sources) => {
                 let are_sources_correct = sources.iter().all(|source| {
                     source.node == self.id(0) && first.pieces.contains(source.pieces.first)
@@ -315,6 +320,7 @@ impl<T: Tracker> Suite<'_, T> {
             !neighbours.contains(&self.id(0)),
             "a member that has left is not introduced",
         )?;
+        // No remaining member has or fetches the first piece, so the home can lease it again.
         let second_lease = self.expect_lease(1, task).await?;
         ensure(
             second_lease.pieces.first == lease.pieces.first,

@@ -11,8 +11,8 @@ use crate::peer::NodeId;
 pub struct PieceIndex(pub u32);
 
 /// A run of consecutive pieces. *Run* here means any such range, not only one that is fetched from
-/// the upstream. In a message, an empty run names no pieces, and instead encodes a flag, such as a
-/// [`Mark`](crate::Mark).
+/// the upstream. In a message, an empty run names no pieces, and is instead a flag on its list. Its
+/// `first` then says which flag it is, such as a [`Mark`](crate::Mark).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct PieceRange {
     /// The first piece.
@@ -146,7 +146,8 @@ impl fmt::Debug for PieceDigest {
 pub struct Signer {
     /// Ed25519 public key.
     pub public_key: [u8; 32],
-    /// The signer's epoch when it generated the key.
+    /// The signer's epoch at its start, when it generated the key. A member that rejoins the gossip
+    /// gets a higher epoch, but keeps its key.
     pub epoch: u64,
     /// A MAC over the public key, the cluster's name and the epoch, keyed with the cluster's
     /// secret.
@@ -275,7 +276,7 @@ impl Bitmap {
         bitmap
     }
 
-    /// The number of pieces in the task.
+    /// The number of pieces in the task, whether or not they are in the set.
     #[must_use]
     pub const fn pieces(&self) -> u32 {
         self.pieces

@@ -30,7 +30,7 @@ use super::state::AdminState;
 pub(super) const LAYER_TRAFFIC_BYTES_MIN: u64 = 10 * 1024 * 1024;
 
 /// The start of the message with which the check `tunnels` passes although it has found
-/// downloads that are not shared.
+/// downloads that are not shared. `darter status` looks for this text, so that it shows the check.
 pub(crate) const UNSHARED_DOWNLOADS_MESSAGE_START: &str = "downloads from";
 
 /// The start of the message with which the check `clients` passes although no runtime has used the
@@ -41,11 +41,11 @@ pub(crate) const NOT_CONNECTED_MESSAGE_START: &str = "not connected yet";
 /// notice.
 const MISS_WINDOW: Duration = Duration::from_secs(60 * 60);
 
-/// How long the runtime may take to pull a layer from a registry on this host. The agent refuses
-/// requests for such a registry unless the configuration lists it, and the runtime then pulls
-/// directly. A layer that the runtime gets within this time after a refusal is assumed to come from
-/// that registry.
-const LOCAL_PULL_MAX: Duration = Duration::from_secs(60);
+/// The time that the runtime is assumed to need at most for a layer from a registry on this host.
+/// The agent refuses requests for such a registry unless the configuration lists it, and the
+/// runtime then pulls directly. A layer that the runtime gets within this time after a refusal is
+/// assumed to come from that registry.
+const LOCAL_PULL_WINDOW: Duration = Duration::from_secs(60);
 
 /// The most entries that the check `requests` lists. Each stands for the requests to one host that
 /// failed or bypassed the swarm for one reason.
@@ -109,10 +109,11 @@ pub(super) struct NodeHealth {
     pub(super) registry_demanding_credentials: Option<String>,
     /// The faults in the container runtime's configuration.
     pub(super) runtime_problems: Option<String>,
-    /// Requests for images that failed or that the swarm should have served, newest first.
+    /// The recent misses of images that the operator needs to fix, newest first. Each record has
+    /// those of one host and reason.
     pub(super) problem_misses: Vec<MissRecord>,
-    /// Why containerd's images cannot be listed, or why a kept image is on too few nodes or could
-    /// not be served during an outage.
+    /// Why containerd's images cannot be listed, or why a kept image is on too few nodes or would
+    /// be unavailable if an outage began.
     pub(super) images_problem: Option<String>,
     /// Why entries of `hold` that select this node cannot be fetched. `hold` is the configuration's
     /// list of images and models that nodes must always have.
@@ -151,8 +152,8 @@ impl NodeHealth {
             let foreign_gossip_at = admin.metrics.other_cluster_gossip_at();
             PeerHealth {
                 peer_count: roster.other_members.len(),
-                // Foreign gossip counts only if the node expected to find members, and if it has
-                // arrived since the node became alone.
+                // Foreign gossip counts only if the node is configured to look for members, and if
+                // it has arrived since the node became alone.
                 receives_foreign_gossip: alone.as_ref().is_some_and(|alone| {
                     alone.expects_members() && Some(alone.since) <= foreign_gossip_at
                 }),
@@ -162,8 +163,9 @@ impl NodeHealth {
                     &admin.bootstrap_addresses(),
                 )
                 .collect(),
-                // `tracker` knows whether the node's loop finds this node isolated, which changes
-                // only during pulls. `member_reports` probes the members, so it also knows between
+                // `tracker`, the handle for calling homes through the node's loop, knows whether
+                // that loop finds this node isolated. That changes only during pulls.
+                // `member_reports` asks the members for their health, so it also knows between
                 // pulls.
                 isolated: admin.tracker.is_isolated()
                     || admin
@@ -184,10 +186,10 @@ impl NodeHealth {
         });
         let misses = &admin.metrics.misses;
         let is_too_old = |at: SystemTime| at.elapsed().is_ok_and(|ago| ago > MISS_WINDOW);
-        // An image that was imported into the runtime from a file looks like one that was pulled
-        // without the agent. So where images are expected to be imported, layers that the agent has
-        // not served are no problem once any client has used the agent.
-        let may_be_imported_image = admin.expects_unpulled_images && misses.has_seen_client();
+        // An image that was loaded from a file or built on this node looks like one that was pulled
+        // without the agent. Such images are expected if `cache.runtime_socket` is set. Then layers
+        // that the agent has not served are no problem once any client has used the agent.
+        let may_be_unpulled_image = admin.expects_unpulled_images && misses.has_seen_client();
         // A blob that exceeds the cache can still pass through it in parts. Its reader needs space
         // for two parts, so splitting helps only a blob that is longer than that. If it helps the
         // smallest blob that exceeds the cache, it helps all of them.
@@ -222,36 +224,34 @@ impl NodeHealth {
             .partition(is_for_local_registry);
         let is_from_local_registry = |layer_stored_at: SystemTime| {
             let is_soon_enough =
-                |miss: &MissRecord| layer_stored_at < miss.last_at + LOCAL_PULL_MAX;
+                |miss: &MissRecord| layer_stored_at < miss.last_at + LOCAL_PULL_WINDOW;
             local_refusals
                 .iter()
                 .any(|miss| miss.first_at <= layer_stored_at && is_soon_enough(miss))
         };
         let blind_tunnel_bytes = admin.metrics.tunnels.bytes_by_host();
-        // A *runtime bypass* is a layer that the runtime has got without the agent serving it. If
-        // blind tunnels account for all bytes of such layers, the check `tunnels` reports them, and
-        // the check `clients` does not.
-        let were_bypasses_tunnelled = blind_tunnel_bytes.values().sum::<u64>()
+        // `runtime_bypasses` has the layers for which the runtime has *skipped the agent*: it has
+        // got them without the agent serving them. If blind tunnels account for all bytes of such
+        // layers, the check `tunnels` reports them, and the check `clients` does not.
+        let were_layers_tunnelled = blind_tunnel_bytes.values().sum::<u64>()
             >= admin.metrics.runtime_bypasses.bypassed_bytes();
-        // A runtime bypass counts only if it came after the runtime was configured. It stops
+        // Such a layer counts only if it came after the runtime was configured. It stops
         // counting after `MISS_WINDOW`, unless no client has ever used the agent.
-        let bypassed_at = admin
+        let skipped_agent_at = admin
             .metrics
             .runtime_bypasses
             .latest_bypass()
             .filter(|at| {
-                Some(*at) > configured_at
-                    && !is_from_local_registry(*at)
-                    && !were_bypasses_tunnelled
+                Some(*at) > configured_at && !is_from_local_registry(*at) && !were_layers_tunnelled
             })
-            .filter(|at| !may_be_imported_image && (!is_too_old(*at) || !misses.has_seen_client()));
+            .filter(|at| !may_be_unpulled_image && (!is_too_old(*at) || !misses.has_seen_client()));
         // A pull from a mistyped registry fails without the agent too, so it is not the agent's
         // problem. If the registry is real, the runtime gets its layers directly, which sets
-        // `bypassed_at`.
+        // `skipped_agent_at`.
         let may_be_typo = |miss: &MissRecord| {
             miss.item.is_unconfigured_host
                 && miss.reason == MissReason::Failed
-                && bypassed_at.is_none()
+                && skipped_agent_at.is_none()
         };
         let transfers = &admin.proxy.transfers;
         Self {
@@ -276,7 +276,7 @@ impl NodeHealth {
             mirrors_with_credentials: admin.metrics.runtime_requests.mirrors_with_credentials(),
             runtime_summary: runtime::describe_last_use(&admin.metrics.runtime_requests.latest()),
             is_runtime_configured: configured_at.is_some(),
-            has_runtime_skipped_agent: bypassed_at.is_some(),
+            has_runtime_skipped_agent: skipped_agent_at.is_some(),
             registry_demanding_credentials: misses.last_host_demanding_credentials(),
             runtime_problems,
             problem_misses: other_misses
@@ -291,7 +291,8 @@ impl NodeHealth {
     }
 }
 
-/// A check's message: `Ok` describes the healthy state, and `Err` has the problem and advice.
+/// A check's message: `Ok` describes the healthy state or has a mere warning, and `Err` has the
+/// problem and advice.
 type CheckResult = Result<String, String>;
 
 /// The result of one check.
@@ -562,8 +563,8 @@ impl NodeHealth {
             ));
         }
         if self.has_runtime_skipped_agent {
-            let image = None;
-            let remedy = advice::use_the_agent(image);
+            let image_to_advise_on = None;
+            let remedy = advice::use_the_agent(image_to_advise_on);
             let cause = match &self.registry_demanding_credentials {
                 _ if self.runtime_problems.is_some() => "The check `runtime` says why".to_owned(),
                 _ if !self.problem_misses.is_empty() => "The check `requests` says why".to_owned(),
@@ -671,11 +672,12 @@ impl NodeHealth {
     }
 
     /// Returns whether a tunnel's `HOST:PORT` is that of a trusted registry, or matches an entry of
-    /// `hijack.hosts`. A tunnel that matches an entry can still be blind, if the entry has no port
-    /// and the tunnel goes to an unusual port.
+    /// `hijack.hosts`. A tunnel that matches an entry can still be blind: an entry without a port
+    /// matches all ports, but only port 443 is then intercepted.
     fn should_be_shared(&self, authority: &str) -> bool {
         Server::https(authority).is_ok_and(|server| {
             let address = server.address();
+            // This spelling has the port, unless that is 443.
             let name = address.image_name_host();
             let is_same = |registry: &HostPort| registry.image_name_host() == name;
             let is_match = |pattern: &HostPattern| pattern.matches(&address.host, server.port());

@@ -19,10 +19,11 @@ pub(super) struct HoldWatch {
     file: PathBuf,
     /// The file as it was when the agent started, or `None` if it could not be read or parsed.
     at_start: Option<FileWithoutHold>,
-    /// The checksum of the environment variables and the extra files that the Helm chart has given
-    /// this pod. A change of those also replaces the pod, but does not show in the sections of the
-    /// configuration file. So the chart writes the checksum into that file too. A file with another
-    /// checksum is meant for another pod.
+    /// The checksum of the environment variables and the extra files, such as CA certificates, that
+    /// the Helm chart has given this pod (its values `env` and `files`). A change of those also
+    /// replaces the pod, but does not show in the sections of the configuration file. So the chart
+    /// writes the checksum into that file too. A file with another checksum is meant for another
+    /// pod.
     pod_checksum: Option<String>,
     /// The text that `load_if_changed` has last loaded or rejected.
     handled_text: Option<String>,
@@ -36,10 +37,11 @@ struct FileWithoutHold {
     sections: Value,
 }
 
-/// A file in which nothing but `hold` has changed.
+/// A file in which nothing has changed, except perhaps `hold`.
 pub(super) struct ChangedFile {
     pub(super) config: Config,
-    /// The hash of the file's whole text. It is unrelated to the chart's checksum.
+    /// The hash of the file's whole text, which identifies the file that a list of `hold` comes
+    /// from. It is unrelated to the chart's checksum.
     pub(super) hash: blake3::Hash,
 }
 
@@ -74,7 +76,7 @@ impl HoldWatch {
     }
 
     /// Loads the file if its text has changed since the last call and `can_apply` accepts it.
-    /// Returns `None` otherwise.
+    /// Returns `None` otherwise. On the first call, any text counts as changed.
     pub(super) async fn load_if_changed(&mut self) -> Option<Result<ChangedFile, Problems>> {
         let text = self.read().await?;
         if self.handled_text.as_ref() == Some(&text) {

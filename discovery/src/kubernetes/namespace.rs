@@ -1,4 +1,7 @@
 //! One-off requests, as opposed to watches, for objects in the namespace of this process's own pod.
+//!
+//! The client is configured as `kubectl` is, so a kubeconfig file in one of the usual places takes
+//! precedence over the pod's service account and namespace.
 
 use std::collections::BTreeMap;
 
@@ -42,6 +45,7 @@ impl ApiError {
 
 #[derive(Deserialize)]
 struct PodList {
+    /// The pods as the API server sends them. A [`Pod`] is this crate's summary of one.
     items: Vec<PodObject>,
 }
 
@@ -91,8 +95,8 @@ pub async fn create_warning_event(
     reason: &str,
     message: &str,
 ) -> Result<(), ApiError> {
-    let no_kubeconfig = None;
-    let client = connect(no_kubeconfig).await.map_err(ApiError)?;
+    let explicit_kubeconfig = None;
+    let client = connect(explicit_kubeconfig).await.map_err(ApiError)?;
     let event = json!({
         "metadata": {"generateName": format!("{daemon_set}.")},
         "involvedObject": {
@@ -133,8 +137,8 @@ where
     T: DeserializeOwned,
 {
     let send_and_parse = async {
-        let no_kubeconfig = None;
-        let client = connect(no_kubeconfig).await?;
+        let explicit_kubeconfig = None;
+        let client = connect(explicit_kubeconfig).await?;
         let objects = Request::new(Kind::url_path(&(), Some(client.default_namespace())));
         let response = send(&client, build(objects)).await?;
         read_json_body(response, response_bytes_max).await

@@ -1,6 +1,6 @@
-//! Reachability across address families.
+//! Finds a network path to each member, across address families.
 //!
-//! A member advertises one address, which may be of a family that this host lacks: IPv6 on an
+//! A member advertises one IP address, which may be of a family that this host lacks: IPv6 on an
 //! IPv4-only host, for example. If that member's datagrams still arrive, this host contacts it at
 //! their source address. Otherwise this host cannot contact the member, and must not declare it
 //! dead for that. So `retain_members` hides such members from this host's SWIM.
@@ -77,7 +77,8 @@ impl ReachableAddresses {
     }
 
     /// Returns `member` with the addresses at which this host reaches it: `gossip_address` for
-    /// datagrams, and `peer_address` for connections.
+    /// datagrams, and `peer_address` for connections. A member's two addresses differ only in their
+    /// ports.
     pub(super) fn with_reachable_addresses(&self, member: &Member) -> Member {
         let gossip_address = self.destination(member.gossip_address);
         Member {
@@ -91,7 +92,7 @@ impl ReachableAddresses {
 /// Filters a SWIM message so that it lists only the members that `should_retain` accepts.
 ///
 /// # Errors
-/// Fails if the message is malformed.
+/// Returns the reason to drop the whole message, if it is malformed.
 pub(super) fn retain_members(
     message: &[u8],
     should_retain: impl Fn(&SwimIdentity) -> bool,

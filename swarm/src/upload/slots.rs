@@ -8,14 +8,15 @@
 //! and with a single slot 1.12 to 1.13 times.
 //!
 //! An *evaluation* compares the upload rate with the download rate, and may change the number of
-//! slots. In a large swarm, the two rates are about equal. So a member whose upload rate with all
-//! slots busy is only half its download rate has too many slots, and reduces them at once.
+//! slots. The *ratio* is the upload rate with all slots busy, divided by the download rate. In a
+//! large swarm, a member with a symmetric link uploads about as fast as it downloads. So a ratio of
+//! one half or less points to a slow uplink, and the member reduces its slots at once.
 //!
-//! A higher ratio does not show that the uplink is fast enough: a congested uplink can cut the
-//! download rate to a third, which raises the ratio. So a member whose ratio is higher, but still
-//! below `RATE_RATIO_MIN`, tries half the slots. It keeps that number unless the upload rate falls
-//! too far. One more slot is tried periodically, because with few slots the receivers may be the
-//! bottleneck. In this module, a *probe* is such a test of fewer or more slots.
+//! A ratio above one half does not show that the uplink is fast enough: a congested uplink can cut
+//! the download rate to a third, which raises the ratio. So a member whose ratio is above one half,
+//! but still below `RATE_RATIO_MIN`, tries half the slots. It keeps that number unless the upload
+//! rate falls too far. One more slot is tried periodically, because with few slots the receivers
+//! may be the bottleneck. In this module, a *probe* is such a test of fewer or more slots.
 
 use std::time::Duration;
 
@@ -54,7 +55,7 @@ pub(super) struct UploadSlots {
 }
 
 impl UploadSlots {
-    /// Starts at the maximum that [`Tuning`] allows.
+    /// Starts at the maximum, which is [`Tuning::uploads`].
     pub(super) fn new(tuning: &Tuning) -> Self {
         Self::with_bounds(tuning.uploads_min, tuning.uploads)
     }
@@ -101,8 +102,9 @@ impl UploadSlots {
             self.uploads_to_ignore -= 1;
             return;
         }
-        // A long round trip allows extra uploads beyond `current_count` (see the module `latency`).
-        // They slow each upload down, so the duration is scaled to what it would be without them.
+        // If round trips to its peers are long, the node runs extra uploads beyond its slots, to
+        // keep the link busy (see the module `latency`). They slow each upload down, so the
+        // duration is scaled to what it would be without them.
         let duration = duration
             .mul_f64(self.current_count as f64 / concurrent_uploads.max(self.current_count) as f64);
         self.samples.push((duration, bytes));
@@ -153,7 +155,7 @@ impl UploadSlots {
         }
         let proportional_count =
             ((self.max as f64 * rate_ratio).round() as usize).clamp(self.min, self.max);
-        // Without a probe, jump to the number that is proportional to `rate_ratio`, if this at
+        // Skip the probe and jump to the number that is proportional to `rate_ratio`, if this at
         // least halves the slots and no probe has shown that more slots are faster.
         if proportional_count * 2 <= self.current_count && !self.probes_more_slots {
             return self.set_count(proportional_count, rate_ratio);
@@ -277,7 +279,7 @@ mod tests {
     }
 
     #[test]
-    fn one_slow_receiver_or_no_download_rate_keeps_all_slots() {
+    fn one_slow_receiver_keeps_all_slots_and_no_download_rate_restores_them() {
         let mut slots = UploadSlots::new(&Tuning::DEFAULT);
         let download_rate = Some(u64::from(PIECE_BYTES) * 40);
         for upload in 0..200 {

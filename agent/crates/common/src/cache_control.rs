@@ -5,10 +5,10 @@ use http::header::{CACHE_CONTROL, PRAGMA};
 
 use crate::headers::list_elements;
 
-/// darter's own directive for requests. If the agent's pull-through cache fails, a client such as
-/// containerd normally *falls back*: it asks the original registry itself. The directive says that
-/// this client will not do so. The agent then serves a stale response instead of failing the
-/// request.
+/// darter's own directive for requests. `darter node configure` can make containerd send it. If the
+/// pull-through cache (`via`) that the agent asks fails, a client such as containerd normally
+/// *falls back*: it asks the original registry itself. The directive says that this client will not
+/// do so. The agent then serves a stale response instead of failing the request.
 ///
 /// This is a directive because caches and earlier releases ignore unknown directives. A new header
 /// would not do, because an agent of an earlier release would treat that unknown header as a
@@ -18,8 +18,9 @@ pub const NO_FALLBACK_DIRECTIVE: &str = "darter-no-fallback";
 /// What a request or a response allows a shared cache, such as the agent, to do.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct CacheControl {
-    /// A stored response must not be used, not even after revalidation. That is stricter than RFC
-    /// 9111, so that a client can make the agent fetch a damaged file anew.
+    /// The plain directive `no-cache`. In a request, it means that a stored response must not be
+    /// used, not even after revalidation. That is stricter than RFC 9111, so that a client can make
+    /// the agent fetch a damaged file anew. In a response, it only implies `needs_revalidation`.
     pub no_cache: bool,
     /// A stored response may only be used after the upstream has revalidated it.
     pub needs_revalidation: bool,
@@ -27,7 +28,8 @@ pub struct CacheControl {
     pub no_store: bool,
     /// The response is for one user, and must not be shared.
     pub is_private: bool,
-    /// The response may be shared although its request had credentials.
+    /// The response may be shared although its request had credentials. RFC 9111, section 3.5,
+    /// gives this effect to `s-maxage` and `must-revalidate` as well as to `public`.
     pub is_public: bool,
     /// The request has [`NO_FALLBACK_DIRECTIVE`].
     pub client_has_no_fallback: bool,

@@ -4,6 +4,8 @@
 //! not register the image with containerd. So containerd still has to get the manifest from the
 //! registry, for which the pod needs credentials of its own.
 //!
+//! An image's *plan* has its name, its platform and its layers. Each *step* unpacks one layer.
+//!
 //! This module decides whether a node unpacks, `job` does the work, and `rollout` starts a job for
 //! the new image of a rolling update. `space` watches containerd's disks. `leases` manages the
 //! agent's leases in containerd, which protect snapshots and layers from its garbage collection and
@@ -40,11 +42,12 @@ const JOBS_MAX: usize = 16;
 /// The timeout for one image, including its waits for other images and for containerd's pulls.
 const JOB_TIMEOUT: Duration = Duration::from_secs(3600);
 
-/// How long containerd has to respond to a query, or to remove snapshots.
+/// How long containerd has to respond to a query, or to delete leases, after which it collects
+/// their snapshots.
 const RUNTIME_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How often the agent deletes the leases in containerd that it no longer needs, or that it must
-/// give up because a disk is full (see `leases`).
+/// give up because a disk is full (see `leases`). A sweep waits until no job runs.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Unpacks images on this node.
@@ -113,6 +116,7 @@ impl Unpacker {
             Ok(job) => job,
             Err(reason) => return UnpackState::Skipped(reason),
         };
+        // The plan may come from another member, so `steps` also validates it.
         let steps = match plan.steps() {
             Ok(_) if !plan.is_native() => return UnpackState::OtherPlatform,
             Ok(steps) => steps,
@@ -124,7 +128,8 @@ impl Unpacker {
         let _job_lock = self.job_lock.lock().await;
         match job.run(&steps, state).await {
             Ok(()) => UnpackState::Done,
-            // The disk has too little free space, or the agent cannot see how much it has.
+            // The disk has too little free space, or the agent cannot see how much it has, because
+            // the configured directory of blobs is not this containerd's.
             Err(error @ (JobError::TooLittleSpace | JobError::WrongBlobDirectory)) => {
                 UnpackState::Skipped(error.to_string())
             }
@@ -132,8 +137,9 @@ impl Unpacker {
         }
     }
 
-    /// Connects to containerd, or returns why this node cannot unpack. The returned job is not tied
-    /// to an image, and does nothing until it is run.
+    /// Connects to containerd, or returns why this node cannot unpack. An `UnpackJob` is only that
+    /// connection with the settings. It is not tied to an image, and so also serves for queries and
+    /// sweeps.
     async fn connect(&self) -> Result<UnpackJob, String> {
         let paths = self.socket_and_blobs_dir.as_ref();
         let (socket, blobs_dir) = paths.ok_or("unpack.enabled is not set")?;
@@ -156,12 +162,14 @@ impl Unpacker {
                 min_free: self.config.min_free,
             },
             pulls: self.pulls.clone(),
+            // How long an unpacked image stays if containerd does not pull it.
             ttl: self.config.ttl,
         })
     }
 
-    /// Unpacks the images of rolling updates, and deletes the agent's leases in containerd once
-    /// they are no longer needed. Never returns.
+    /// Unpacks the images of rolling updates, which members announce when their containerd pulls a
+    /// new image, and deletes the agent's leases in containerd once they are no longer needed.
+    /// Never returns.
     pub(crate) async fn run(&self, rollouts: &Rollouts) {
         let unpack_ahead = async {
             while let Some(plan) = rollouts.next_announced_plan().await {
@@ -181,6 +189,7 @@ impl Unpacker {
     /// containerd has not pulled the plan's image yet.
     async fn is_worth_unpacking(&self, plan: &UnpackPlan) -> io::Result<bool> {
         let runtime = self.connect().await.map_err(io::Error::other)?.runtime;
+        // This query ignores the registry, so the full names are compared afterwards.
         let images = runtime
             .container_images(plan.name.repository_path())
             .await?;

@@ -1,6 +1,6 @@
 //! The pool of buffers for pieces. A piece is received into a buffer, and stays there until it is
-//! written to the disk (see `write_buffer`). It is hashed, and sent to clients and peers, from that
-//! same memory.
+//! written to the disk. (The module `write_buffer` keeps the pieces that wait for that.) It is
+//! hashed, and sent to clients and peers, from that same memory.
 //!
 //! Faulting in a fresh page costs more than hashing its bytes. Buffers are therefore reused, and
 //! large ones ask for huge pages. All but small buffers are anonymous memory mappings. Unlike heap
@@ -14,9 +14,9 @@ use bytes::Bytes;
 use darter_common::lock::lock;
 use memmap2::{Advice, MmapMut, MmapOptions};
 
-/// The size of one disk read. At this size, the overhead of system calls is negligible, and the
-/// buffers of a thousand readers still fit in memory. The sizes of mapped buffers are multiples of
-/// it.
+/// The most bytes that the store reads from a cache file at once. At this size, the overhead of
+/// system calls is negligible, and the buffers of a thousand readers still fit in memory. The sizes
+/// of mapped buffers are multiples of it.
 pub(crate) const CHUNK_BYTES: usize = 256 * 1024;
 
 /// Limit on the total size of the idle buffers. Beyond it, the oldest are unmapped.

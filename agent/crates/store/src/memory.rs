@@ -1,6 +1,6 @@
-//! An in-memory cache of recent pieces that went straight to the disk, and not to the write buffer
-//! (see `write_buffer`). Most of them are needed again within seconds, to compute the blob's digest
-//! and to be sent to a client and to peers.
+//! An in-memory cache of recent pieces that went straight to the disk, and did not wait in memory
+//! to be written (see the module `write_buffer`). Most of these pieces are needed again within
+//! seconds, to compute the blob's digest and to be sent to a client and to peers.
 //!
 //! This is one bounded LRU cache for all incomplete blobs. Its pieces were verified on arrival and
 //! have not been read from disk, so they are served without another check. The caller must check

@@ -36,14 +36,16 @@ pub struct UpstreamRequest {
     /// `None`, any URL will do.
     pub destination: Option<String>,
     /// The slice of the file that is fetched as a task of its own, such as a part of a large file,
-    /// or the range of an S3 request whose signature covers `Range`. `None` stands for the whole
-    /// file.
+    /// or the range of an S3 request whose signature covers `Range`. The slice is as long as that
+    /// task. `None` stands for the whole file.
     pub part: Option<FilePart>,
     /// Set if the client's signature covers the headers, so that the agent may not change them.
     pub verbatim: Option<VerbatimHeaders>,
     /// Set if the server is a pull-through cache in front of another registry.
     pub namespace: Option<PullThroughNamespace>,
     /// Whether the server is known to redirect downloads to a storage server, such as S3 or a CDN.
+    /// `Range` is then sent only to that storage, so that the server signs a URL that is valid for
+    /// all ranges.
     pub redirects_to_storage: bool,
 }
 
@@ -76,7 +78,8 @@ pub struct FilePart {
 pub enum VerbatimHeaders {
     /// All headers but `Range`.
     ExceptRange,
-    /// All headers. The request can only fetch exactly the range that the client has asked for.
+    /// All headers, including `Range`. The request can only fetch exactly the range that the client
+    /// has asked for.
     WithRange,
 }
 
@@ -84,8 +87,8 @@ impl UpstreamRequest {
     /// Describes a request for an absolute URL, which forwards a client's `headers`.
     ///
     /// Every client's headers pass through here. To hash or seal an [`Auth`], the agent encodes it
-    /// as special headers (see [`Self::headers_to_hash_or_seal`]). A client could forge an `Auth`
-    /// by sending such headers, so they are dropped.
+    /// as special headers, its *stored form* (see [`Self::headers_to_hash_or_seal`]). A client
+    /// could forge an `Auth` by sending such headers, so all of them are dropped.
     #[must_use]
     pub fn new(url: Uri, mut headers: HeaderMap) -> Self {
         stored_form::remove_forged(&mut headers);
@@ -136,7 +139,8 @@ impl UpstreamRequest {
     }
 
     /// Makes the agent sign in with the client's `Authorization`, or anonymously if there is none.
-    /// `owner` is the party on whose behalf the agent signs in.
+    /// `owner` is the party on whose behalf the agent signs in, such as the client. A delegation's
+    /// *password* is the whole value of a Basic `Authorization`, with the user name.
     pub fn delegate_authorization(&mut self, owner: Owner) {
         let password = self.headers.remove(AUTHORIZATION);
         self.delegate(Delegation::new(owner, password));
@@ -162,6 +166,7 @@ impl UpstreamRequest {
     pub fn without_authorization(&self) -> Self {
         let mut request = self.clone();
         request.headers.remove(AUTHORIZATION);
+        // With `Forwarded`, the agent does not sign in, and sends only what is among the headers.
         request.auth.credentials = Credentials::Forwarded;
         request
     }
@@ -176,10 +181,10 @@ impl UpstreamRequest {
     }
 
     /// Replaces the credentials with those in `unsealed_headers`, which come from another request's
-    /// [`Self::headers_to_hash_or_seal`]. The headers must have been sealed by an agent for as long
-    /// as a client had them, so that no client can have forged them. The other request's
-    /// certificate is not restored, because whether a request may use a certificate depends on the
-    /// connection that it arrives on.
+    /// [`Self::headers_to_hash_or_seal`]. A client may only ever have had these headers in sealed
+    /// form, so that it cannot have forged them. The other request's certificate is not restored,
+    /// because whether a request may use a certificate depends on the connection that it arrives
+    /// on.
     pub fn restore_credentials(&mut self, mut unsealed_headers: HeaderMap) {
         stored_form::take_certificate(&mut unsealed_headers);
         let delegation = stored_form::take_delegation(&mut unsealed_headers);
@@ -213,9 +218,9 @@ impl UpstreamRequest {
     }
 
     /// Returns whether a redirect may lead from HTTPS to HTTP. It may if the request requires no
-    /// particular version of a file. Such a request is for content that is verified by its digest,
-    /// or it is a file's *access check*. That check asks the upstream whether the client may read
-    /// the file, and only its response shows the version.
+    /// particular version of a file. This applies only to downloads of content and to *access
+    /// checks*. Content without a version is verified by its digest. An access check asks the
+    /// upstream whether the client may read a file, and only its response shows the version.
     pub(super) fn may_redirect_to_plain_http(&self) -> bool {
         self.version.is_none()
     }

@@ -2,7 +2,8 @@
 //!
 //! Neighbours share a zone, so a piece crosses zones only if the home names a holder there. The
 //! home does that for one member per zone and piece. That member is the piece's *importer*, and the
-//! holder is its *exporter*.
+//! holder is its *exporter*. A *holder* of a piece need not have the whole blob. `Swarm` is the
+//! home's state for one task.
 //!
 //! While few members have the whole blob, their uplinks are the bottleneck. So those holders are
 //! *spared*: they do not export a piece that another member has or is about to get (`exporters` has
@@ -27,17 +28,18 @@ use super::zones::{Import, ZoneRequest, ZoneState};
 use crate::task::upstream_trial;
 use crate::{batch, import_mark, times};
 
-/// A member's *window* is the number of pieces that it may be importing at once: one, plus this
-/// many for each of its imports that has arrived since its last call. The window thus follows the
-/// member's download rate, so the zone waits for only a few pieces from a slow member. With half of
-/// this value, a member does not fill a link of 25 Gb/s.
+/// A member's *window* is the number of pieces that it may be importing at once: normally one, plus
+/// this many for each of its imports that has arrived in time since its last call. The window thus
+/// follows the member's download rate, so the zone waits for only a few pieces from a slow member.
+/// With half of this value, a member does not fill a link of 25 Gb/s.
 const WINDOW_GROWTH: usize = 4;
 
 /// Limit on the pieces that a member is importing. Further pieces wait, or go to other members.
 const WINDOW_MAX: usize = 1024;
 
-/// Limit on the ranges of consecutive pieces that one response assigns. Each takes two entries of
-/// the response: its range, and the empty range that marks it as an import (`import_mark`).
+/// Limit on the ranges of consecutive pieces that one response assigns. A response has at most
+/// `NAMED_HOLDERS_MAX` entries, each with a holder and a range. An import takes two: its range, and
+/// the empty range that marks it as an import (`import_mark`).
 const RANGES_MAX: usize = NAMED_HOLDERS_MAX / 2;
 
 /// The state of a zone's imports, as it concerns one caller.
@@ -95,6 +97,7 @@ impl Swarm {
             .filter(|member| member.zone == caller.zone)
             .filter_map(|member| member.have.as_ref())
             .collect();
+        // The copies of distrusted members do not count, but other copies of the same pieces do.
         let mut available_in_zone = self.zones.pieces_in_zone(
             caller.zone,
             &pieces_of_distrusted,
@@ -170,7 +173,8 @@ impl Swarm {
         mut unassigned: Bitmap,
     ) -> Candidates {
         let urgent = request.urgent.filter(|piece| unassigned.remove(*piece));
-        // `Mark::Only` is a flag in the list `lacking`: the caller wants only the listed pieces.
+        // The list `lacking` has wanted pieces that no neighbour offers, but need not have all of
+        // them. With the flag `Mark::Only`, the caller wants no others.
         let is_partial_read = Mark::Only.is_on(&request.lacking);
         let window = if is_partial_read {
             WINDOW_MAX
@@ -240,7 +244,7 @@ impl Swarm {
         let (puller_in_other_zone, _) = self.members.iter().find(|(node, member)| {
             **node != call.from && member.is_pulling(call.now) && !call.distrusted.contains(node)
         })?;
-        // This entry names that member with an empty range of pieces, so it assigns no import.
+        // The notice is an import's mark alone. It names that member, but assigns no pieces.
         let notice = import_mark::without_pieces(*puller_in_other_zone);
         self.members.get_mut(&call.from)?.knows_of_other_zones = true;
         Some(notice)
@@ -254,10 +258,11 @@ impl Swarm {
         call: &ZoneRequest<'_>,
         rng: &mut impl Rng,
     ) -> Option<PieceSource> {
+        // A request for a trial is a flag and a run at the end of `lacking`.
         let piece = upstream_trial::requested_run(&call.request.lacking)?.first;
-        // The caller's zone is not at fault in two cases. If the piece was fetched under a lease,
-        // the peers can only be as fast as the upstream and their links. If the zone lacks the
-        // piece, no neighbour could have sent it.
+        // The caller's zone is not at fault in two cases. If this home has seen the piece fetched
+        // under a lease, the blob is new to the cluster, and the peers can only be as fast as the
+        // upstream and their links. If the zone lacks the piece, no neighbour could have sent it.
         if self.fetched_at(piece).is_some() || !call.available_in_zone.contains(piece) {
             return None;
         }
@@ -280,7 +285,8 @@ impl Swarm {
     }
 }
 
-/// Drops the imports of the caller's zone that have arrived or failed, and sums up the rest.
+/// Sums up the imports of the caller's zone. Drops those that have failed, and the caller's own
+/// that have arrived.
 fn update_imports(zone: &mut ZoneState, call: &ZoneRequest<'_>) -> ImportStatus {
     let mut status = ImportStatus {
         was_recently_starved: zone

@@ -28,21 +28,25 @@ const NAMES_MAX: usize = 16;
 pub enum MissReason {
     /// The configuration has `rules`, and none of them matches the URL.
     Unruled,
-    /// The configuration sets `direct` on the matching rule or on `registry_mirror`.
+    /// The configuration sets `direct` on the matching rule or on `registry_mirror`. A
+    /// configuration file of Dragonfly v1, whose format the agent also reads, has the same effect
+    /// if it lacks `proxies`.
     Direct,
     /// The request is of a kind that only the upstream can answer.
     Unusual,
-    /// The upstream's response cannot be shared: it has no length or version (such as an `ETag`),
-    /// is compressed, or forbids caching.
+    /// The upstream's response cannot be shared: it has no length or version, is compressed, or
+    /// forbids caching. A version is a strong `ETag`, or a `Last-Modified` that is at least a
+    /// second older than the response.
     Unsuited,
     /// The file or range is so short that downloading it costs no more than asking the upstream
     /// whether the client may have it.
     Small,
-    /// No pull could start, or the pull failed before the response began.
+    /// No pull could begin to serve the request: none could start, or it failed before the response
+    /// began.
     Uncached,
-    /// The upstream gave no usable response.
+    /// The upstream gave no usable response: it was unreachable, for example, or sent wrong bytes.
     Failed,
-    /// The upstream answered with an error.
+    /// The upstream answered with an error status.
     Denied,
     /// The agent refused the request.
     Refused,
@@ -145,7 +149,8 @@ pub struct RequestedItem {
     pub is_unconfigured_host: bool,
 }
 
-/// The misses for one host and reason. Images and files have separate records.
+/// The misses for one host and reason. Requests to registries and other requests have separate
+/// records.
 #[derive(Clone, Debug)]
 pub struct MissRecord {
     /// The latest request.
@@ -165,11 +170,13 @@ pub struct MissRecord {
     /// The misses for each of `names`, and under the empty name those of requests that name no
     /// image or file.
     pub by_name: BTreeMap<String, NamedMisses>,
-    /// Whether a later request to the host has succeeded. See [`MissLog::record_success`].
+    /// Whether a later success has shown that the cause is gone. [`MissLog::record_success`] says
+    /// which successes count.
     pub is_resolved: bool,
     circumstance: Circumstance,
-    /// Whether the failures are attributed to an outage that affects all nodes, which the operator
-    /// of this node cannot fix.
+    /// Whether the failures are attributed to an outage of the host, which the operator of this
+    /// node cannot fix. That is assumed for withheld stale responses, unless the host turns out to
+    /// work for other members.
     is_excused: bool,
     /// The bytes of the responses, which [`BypassCounter`] adds while they are streamed.
     bypassed_bytes: Arc<AtomicU64>,
@@ -239,8 +246,8 @@ impl MissRecord {
         self.bypassed_bytes.load(Ordering::Relaxed)
     }
 
-    /// Returns whether the operator needs to fix something. The misses of files never count,
-    /// because it is normal for a file to bypass the swarm unless one of the `rules` matches it.
+    /// Returns whether the operator needs to fix something. Only requests to registries count. Many
+    /// other files are not meant to be shared.
     ///
     /// `cache_fits_any_blob` says whether a blob of any size can pass through the cache, in parts
     /// if need be. If not, a bypass (`Uncached`) stays a problem even after the swarm has served
@@ -259,10 +266,11 @@ pub struct MissLog {
     /// The total of the bytes that bypassed the swarm, including those of evicted records.
     bypassed_bytes: Arc<AtomicU64>,
     has_seen_client: AtomicBool,
-    /// The requests for which a registry has demanded credentials.
+    /// The requests for which a registry has demanded credentials, for `darter why`.
     pub challenges: ChallengeLog,
     counts_by_reason: Family<MissLabel, Counter>,
-    /// The registries at which a client has failed to sign in, with the agent as their mirror.
+    /// The registries at which a client has failed to sign in, with the agent as their mirror. The
+    /// health check `clients` reports them.
     pub mirror_challenges: MirrorChallenges,
 }
 
@@ -292,9 +300,9 @@ impl MissLog {
         }
     }
 
-    /// Records a miss, with any `detail` beyond the reason. A bypass is also logged, but only the
-    /// first for each host and reason. The caller adds the bytes of a bypass's response to the
-    /// returned counter.
+    /// Records a miss, with any `detail` beyond the reason. A bypass is also logged, but only if it
+    /// starts a new record. The caller adds the bytes of a bypass's response to the returned
+    /// counter.
     pub fn record_miss(
         &self,
         item: &RequestedItem,

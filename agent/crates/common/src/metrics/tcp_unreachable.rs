@@ -15,18 +15,18 @@ const ADDRESSES_MAX: usize = 1024;
 pub struct TcpUnreachable(Mutex<BTreeSet<SocketAddr>>);
 
 impl TcpUnreachable {
-    /// Records whether a probe has connected to a peer. When the transport stops probing a peer, it
-    /// passes `true` even if no probe has connected, so that the peer is no longer reported.
-    pub fn record_attempt(&self, peer: SocketAddr, has_connected: bool) {
+    /// Lists a peer as unreachable after a failed probe, or takes it off the list. The transport
+    /// passes `true` when a probe has connected, and also when it gives up probing the peer.
+    pub fn record_attempt(&self, peer: SocketAddr, is_cleared: bool) {
         let mut unreachable = lock(&self.0);
-        if has_connected {
+        if is_cleared {
             unreachable.remove(&peer);
         } else if unreachable.len() < ADDRESSES_MAX {
             unreachable.insert(peer);
         }
     }
 
-    /// Returns the addresses whose latest probe has failed.
+    /// Returns the addresses that are still being probed, and whose latest probe has failed.
     #[must_use]
     pub fn addresses(&self) -> BTreeSet<SocketAddr> {
         lock(&self.0).clone()

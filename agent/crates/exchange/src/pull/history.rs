@@ -25,7 +25,7 @@ const SNAPSHOTS_MAX: usize = 4;
 /// The finished pulls, and the names under which they are shown.
 #[derive(Default)]
 pub(super) struct PullHistory {
-    /// The number of bytes that each task's last pull has received.
+    /// The bytes that each task's last pull has received from peers, and from the upstream.
     received: LruTable<TaskId, ReceivedBytes, BYTE_COUNTS_MAX>,
     /// The summaries, oldest first.
     summaries: Mutex<VecDeque<EndedPull>>,
@@ -68,7 +68,8 @@ impl PullHistory {
 
     /// Returns the name of the image that a task belongs to.
     pub(super) fn image_of(&self, task: &TaskId) -> Option<String> {
-        self.names.image_of(&task.content()?)
+        let content_digest = task.content()?;
+        self.names.image_of(&content_digest)
     }
 
     /// Returns the name in the latest summary of a task. For an image's blob, that is the registry

@@ -1,10 +1,14 @@
 //! Decides which file requests share a task, by HTTP's rules for shared caches (RFC 9111, 3).
 //!
-//! A *name* here is the hash that identifies a task. A client's description of a file (`FileHints`)
-//! grants no access. Every hint that the agent uses (the digest, the identifier and the client's
-//! own filter) is part of the task name, so different values or a different URL lead to a different
-//! task. The *identifier* is a text that tells files with the same URL apart, and a *filter* lists
-//! the query parameters that do not identify the file.
+//! A *name* here is the hash that identifies a task.
+//!
+//! `darter get` can describe a file with three *hints* (`FileHints`): a digest, an identifier and a
+//! filter. The *identifier* is any text with which the user tells files with the same URL apart,
+//! and a *filter* lists the query parameters that do not identify the file. A filter may also come
+//! from the operator's `rules`, and a digest from a package index.
+//!
+//! Hints grant no access. Every hint that the agent uses, except the operator's filter, is part of
+//! the task name, so different values or a different URL lead to a different task.
 
 use darter_common::cache_control::CacheControl;
 use darter_common::headers::list_elements;
@@ -25,6 +29,8 @@ const FILE_VERSION_CONTEXT: &str = "darter: one version of a file";
 /// Returns the task for a file with the response headers `response`, or `None` if the file must not
 /// be shared or could change undetected. A file whose `length` is unknown is shared in segments.
 /// `hints.digest` is then ignored, because no single segment has the whole file's digest.
+///
+/// `request.version` must be the strong validator of `response`, if that has one.
 pub(crate) fn for_version(
     request: &UpstreamRequest,
     hints: &FileHints,
@@ -59,21 +65,21 @@ pub(crate) fn for_version(
     }
     let length = length.unwrap_or_default();
     let mut name = NameHasher::for_version(&url, hints, version, length);
-    // `headers_to_hash_or_seal` also has the request's delegation and client certificate, in the
-    // form of headers.
+    // `headers_to_hash_or_seal` shows a delegation as an `Authorization` header, so that `Vary:
+    // Authorization` covers it too.
     name.add_varying_headers(&request.headers_to_hash_or_seal(), response)?;
     let mut hashed_request = request.clone();
     // Load balancers give each client a cookie of its own, but a package with a digest is the same
-    // whatever the cookie. So the cookie's value is left out. Each such client proves its access
-    // with a GET (see `omits_credentials`).
+    // whatever the cookie. So the cookie's value is left out of the credentials' hash. Each such
+    // client proves its access with a GET (see `omits_credentials`).
     if is_package_with_digest && hashed_request.headers.contains_key(COOKIE) {
         hashed_request
             .headers
             .insert(COOKIE, HeaderValue::from_static("any"));
     }
     if hashed_request.has_credentials() {
-        // All clients with credentials share one task for a `public` response. Anonymous clients
-        // have a separate one.
+        // All clients with credentials share one task for a `public` response. This field sets it
+        // apart from the task of the same request without credentials.
         if cache_control.is_public {
             name.add_field(b"public");
         } else {
@@ -88,7 +94,8 @@ pub(crate) fn for_version(
         name.add_field(filter.join("&").as_bytes());
     }
     if let Some(digest) = digest {
-        // A task ID has room for a SHA-256 digest, so that pulls can check the bytes against it. A
+        // The digest is only a claim, so the task is also tied to all that has been hashed above. A
+        // task ID has room for a SHA-256 digest, so that pulls can check the bytes against it. A
         // SHA-512 digest does not fit, so `per_upstream_task` returns `None` for it, and it is only
         // hashed into the name.
         if let Some(task_with_digest) = per_upstream_task(digest, &name.hasher) {
@@ -99,9 +106,10 @@ pub(crate) fn for_version(
     Some(name.task())
 }
 
-/// Returns the task for a file whose URL redirects to these `destinations`. nginx makes an `ETag`
-/// from a file's size and modification time, so the files at two destinations may have the same
-/// `ETag`. `task`, which comes from `for_version`, would not tell those files apart.
+/// Returns the task for a file whose URL redirects. `destinations` has the target of each redirect
+/// in the chain. nginx makes an `ETag` from a file's size and modification time, so the files at
+/// two destinations may have the same `ETag`. `task`, which comes from `for_version`, would not
+/// tell those files apart.
 pub(super) fn after_redirects(task: TaskId, destinations: &[String]) -> TaskId {
     let hasher = blake3::Hasher::new_derive_key("darter: a file behind redirects");
     let mut name = NameHasher { hasher };
@@ -114,7 +122,8 @@ pub(super) fn after_redirects(task: TaskId, destinations: &[String]) -> TaskId {
 
 /// Returns whether the task name may leave out the client's credentials: a cookie, or query
 /// parameters of its URL. Such a client shares the task with clients that have other credentials,
-/// so it must prove its access with a GET, and a HEAD is not enough.
+/// so the upstream must confirm its access in response to a GET. A successful HEAD does not prove
+/// that the client may read the file's bytes.
 pub(super) fn omits_credentials(request: &UpstreamRequest, hints: &FileHints) -> bool {
     let url = request.url.to_string();
     let strips_signature = true;
@@ -129,7 +138,8 @@ pub(super) fn is_shared_as_public(request: &UpstreamRequest, response: &HeaderMa
 }
 
 /// Returns a name for all versions of a file, as one set of credentials requests it. No content is
-/// stored under this name. It is only a key for what the cluster knows about the URL.
+/// stored under this name. It is only a key, for example for the time at which a member was last
+/// granted the file.
 pub(crate) fn for_any_version(request: &UpstreamRequest) -> TaskId {
     let hasher = blake3::Hasher::new_derive_key("darter: any version of a file");
     let mut name = NameHasher { hasher };
@@ -203,28 +213,29 @@ pub(super) fn strip_parameters(url: &str, filter: &[String], strips_signature: b
     let Some((path, query)) = url.split_once('?') else {
         return url.to_owned();
     };
-    let names = query.split('&').map(parameter_name);
+    // Whether a parameter belongs to a signature depends on the other parameters of the query.
+    let all_names = query.split('&').map(parameter_name);
     let is_unfiltered = |pair: &&str| !filter.iter().any(|name| name == parameter_name(pair));
     let unfiltered: Vec<&str> = query.split('&').filter(is_unfiltered).collect();
-    let unsigned: Vec<&str> = unfiltered
+    let remaining: Vec<&str> = unfiltered
         .iter()
         .copied()
         .filter(|pair| {
-            !strips_signature || !is_signature_parameter(names.clone(), parameter_name(pair))
+            !strips_signature || !is_signature_parameter(all_names.clone(), parameter_name(pair))
         })
         .collect();
     // A client can add the parameters of a signature to any URL, and the server may then send
     // another file. That file must not get the task of the URL without those parameters. No real
     // URL has the prefix below, because a URL cannot contain a space.
-    let signed = if unsigned.len() < unfiltered.len() {
+    let prefix = if remaining.len() < unfiltered.len() {
         "signed "
     } else {
         ""
     };
-    if unsigned.is_empty() {
-        format!("{signed}{path}")
+    if remaining.is_empty() {
+        format!("{prefix}{path}")
     } else {
-        format!("{signed}{path}?{}", unsigned.join("&"))
+        format!("{prefix}{path}?{}", remaining.join("&"))
     }
 }
 

@@ -41,8 +41,8 @@ type SharedRegistrySet = Arc<Mutex<BTreeSet<String>>>;
 pub(super) struct Observer {
     runtime: Runtime,
     started_at: SystemTime,
-    /// The client for the agent's admin port. `None` if this process listens on all of the watched
-    /// ports itself.
+    /// The client for the agent's admin port. `AdminArgs` has that port's address, and sends
+    /// requests to it. `None` if this process listens on all of the watched ports itself.
     admin_client: Option<AdminArgs>,
     /// The registries whose requests have arrived at this process's own listeners.
     heard_registries: SharedRegistrySet,
@@ -68,7 +68,8 @@ impl Observer {
             .iter()
             .map(|mirror| (mirror.address, Some(mirror.registry.clone())))
             .collect();
-        // Without such mirrors, the runtime uses the proxy's port, which is for any registry.
+        // Without such mirrors, the runtime uses the agent's main port, which is for any registry.
+        // That port serves both as a mirror and as an HTTP proxy.
         if ports.is_empty() {
             ports.push((setup.proxy_address(), None));
         }
@@ -108,6 +109,7 @@ impl Observer {
         if let Some(admin_client) = &self.admin_client {
             let response = timeout(TIMEOUT, admin_client.get("/api/v1/runtimes")).await;
             let response = response.context("the agent does not respond")??;
+            // The agent reports each runtime's latest request for each registry.
             let mut requests: Vec<RuntimeRequest> = serde_json::from_value(response)?;
             requests.retain(|request| {
                 request.runtime == self.runtime && request.has_arrived_since(self.started_at)
@@ -120,8 +122,9 @@ impl Observer {
     /// Ends the test. docker and CRI-O begin a pull with `/v2/`, and the agent records the
     /// registry's challenge. A request for the test image tells the agent that the challenge
     /// belonged to the test, and the agent then forgets it. But if the token service refuses the
-    /// runtime, the runtime never sends that request, and the challenge would count as the refusal
-    /// of a private image. So this function requests the test image in the runtime's place.
+    /// runtime, the runtime never sends that request, and the agent's diagnostics would report the
+    /// challenge as the refusal of a private image. So this function requests the test image in the
+    /// runtime's place.
     pub(super) async fn finish(
         self,
         setup: &RuntimeSetup<'_>,

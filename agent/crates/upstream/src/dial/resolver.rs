@@ -1,5 +1,5 @@
-//! Chooses who resolves a name: the node's resolver (`getaddrinfo`), or the DNS of the node's
-//! Kubernetes cluster, which the module `services` asks.
+//! Chooses who resolves a name: the node's resolver (`getaddrinfo` in this process), or the DNS of
+//! the node's Kubernetes cluster, which the module `services` asks.
 //!
 //! The cluster's DNS runs in pods, whose images the agent may have to pull, so pulls must not
 //! depend on that DNS. That DNS is therefore asked only for the names that can be Kubernetes
@@ -22,7 +22,7 @@ pub use self::services::ServiceError;
 use self::services::{ClusterDns, ServiceName};
 use super::{DialError, canonical_host, with_attempt_timeout};
 
-/// The file in which Kubernetes puts a pod's `hostAliases`.
+/// The file in which Kubernetes puts the `hostAliases` of the agent's pod.
 const HOSTS_FILE: &str = "/etc/hosts";
 
 /// How glibc and musl describe `EAI_NONAME`. The standard library passes on only the description.
@@ -46,8 +46,9 @@ pub(super) struct Resolver {
 }
 
 impl Resolver {
-    /// Reads the resolv.conf of a pod that uses the cluster's DNS. An unusable file is logged, and
-    /// the node's resolver is then used for all names.
+    /// Reads `resolv_conf`, a copy of an ordinary pod's resolv.conf, which names the cluster's DNS
+    /// server. It is not the file that `getaddrinfo` uses. An unusable file is logged, and the
+    /// node's resolver is then used for all names.
     pub(super) fn with_cluster(resolv_conf: &Path) -> Self {
         match ClusterDns::read(resolv_conf) {
             Ok(cluster) => Self {
