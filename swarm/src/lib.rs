@@ -50,7 +50,7 @@
 //! - `latency` estimates how many pieces could be sent during one round trip, and `silence` adapts
 //!   the timeouts for signs of life.
 //! - `import_mark` encodes a home's instruction to import pieces from another zone.
-//! - `series` says how many random seeds a randomised test tries.
+//! - `test_effort` says how many random seeds a randomised test tries.
 
 pub mod announce;
 pub mod batch;

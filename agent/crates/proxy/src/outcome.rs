@@ -268,7 +268,8 @@ pub enum Refusal {
          loopback: set endpoints.listen to serve them to other clients, such as pods"
     )]
     EndpointsNotOnThisPort,
-    /// The ranges cannot be served together. The client can request them one at a time.
+    /// The request has several ranges of a blob, which the agent cannot serve in one response. The
+    /// client can request them one at a time.
     #[error(
         "the request has too many ranges, or several ranges of a blob that the cluster cannot \
          serve in one response: request one range at a time"

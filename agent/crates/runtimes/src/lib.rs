@@ -237,8 +237,8 @@ async fn connect_runtime(args: &NodeConfigureArgs, config: Config) -> anyhow::Re
         }
         // If the runtime reaches registries through an outbound HTTP proxy, the probe may have
         // failed because the agent does not use that proxy.
-        if let (Err(_), Some(proxy)) = (&probe_result, company_proxy::find(&setup)) {
-            print_error(&proxy.to_string());
+        if let (Err(_), Some(proxy_problem)) = (&probe_result, company_proxy::find(&setup)) {
+            print_error(&proxy_problem.to_string());
         }
         let non_registries = probe_result
             .context("the probe failed, so nothing was written (--force writes anyway)")?;
@@ -288,6 +288,8 @@ async fn connect_runtime(args: &NodeConfigureArgs, config: Config) -> anyhow::Re
         lines.push("Afterwards, run this command again to check the result.".to_owned());
     }
     let _ = print(&lines.join("\n"));
+    // An outbound HTTP proxy is saved as a possible problem. The agent reports it only if it has no
+    // such proxy itself, and gets no response from a registry.
     problems.extend(company_proxy::find(&setup));
     setup.save_problems(problems);
     test_pull::run(&setup).await

@@ -238,9 +238,9 @@ impl Transport {
         self.shared.live_connections.quic_packets_sent(peer)
     }
 
-    /// Opens a stream to `peer` for small messages. It uses QUIC, unless the mode is TCP. Fails if
-    /// another member responds at the peer's address. The peer sees the stream once the first bytes
-    /// are sent.
+    /// Opens a stream to `peer` for small messages. It uses QUIC, except in TCP mode, where QUIC is
+    /// only the fallback. Fails if another member responds at the peer's address. The peer sees the
+    /// stream once the first bytes are sent.
     ///
     /// A dial takes at most 3 s, and so does the wait while the peer's limit on streams is reached.
     /// A connection that turns out to be dead is replaced once, but a failed dial is not repeated.

@@ -41,7 +41,7 @@ pub(super) fn pull_table(report: &WhyReport<'_>, is_verbose: bool) -> String {
         if report.has_several_names {
             node_cell += &format!(" {}", short_name(&pull.name));
         }
-        let ended = if pull.is_running {
+        let ended_cell = if pull.is_running {
             "still running"
         } else {
             &pull.ended
@@ -49,7 +49,7 @@ pub(super) fn pull_table(report: &WhyReport<'_>, is_verbose: bool) -> String {
         let received_bytes = pull.from_peers.saturating_add(pull.from_upstream);
         let cells = [
             node_cell,
-            ended.to_owned(),
+            ended_cell.to_owned(),
             ByteSize(pull.bytes).to_string(),
             format_duration_ms(pull.duration_ms),
             format!("{} %", percent(pull.from_peers, received_bytes)),

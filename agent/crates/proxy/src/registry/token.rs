@@ -64,8 +64,8 @@ pub(crate) struct TokenRequest<'a> {
     pub(crate) services: &'a Services,
     pub(crate) state: &'a RegistryState,
     pub(crate) client_request: &'a ClientRequest,
-    /// What the request's URL encodes: the registry, its token service, and the repository of the
-    /// request that got the challenge.
+    /// What the request's URL encodes: the registry, its token service (`target.realm`), and the
+    /// repository of the request that got the challenge.
     pub(crate) target: &'a RealmTarget,
 }
 
@@ -118,6 +118,7 @@ impl Adapter for TokenRequest<'_> {
         let identity = OutageIdentity::for_token_request(&self.client_request.upstream_request);
         Some(RouteInfo {
             is_trusted: self.client_request.is_upstream_trusted,
+            // The service must count as down before docker gives up waiting for its token.
             silence_timeout: SHORT_SILENCE_TIMEOUT,
             ..RouteInfo::new(self.token_service()?, repository, identity)
         })
@@ -141,6 +142,7 @@ impl Adapter for TokenRequest<'_> {
         })
     }
 
+    /// Revokes the grants of the client's credentials if the token service has refused them.
     fn learn<'a>(&'a self, failure: &'a mut Failure) -> BoxFuture<'a, ()> {
         Box::pin(async move {
             let form = TokenForm::parse(self.client_request);
@@ -254,6 +256,7 @@ impl TokenRequest<'_> {
         let (Some(identity), Ok(response)) = (self.identity(form), response) else {
             return;
         };
+        // A token shows that the token service works, which ends any outage of that service.
         if let Some(route_info) = self.route_info() {
             self.services.monitor.record_served(&route_info);
         }
@@ -371,7 +374,9 @@ impl TokenRequest<'_> {
         Some(reply)
     }
 
-    /// Returns whether the cluster might serve this client an image of a requested repository.
+    /// Returns whether the cluster might serve this client an image in an outage. It might if the
+    /// registry has any shared repository, or if this client or anonymous clients have a grant for
+    /// a requested repository.
     async fn may_get_stale_image(&self, form: &TokenForm) -> bool {
         if let Some(images) = &self.state.images
             && let Ok(registry) = self.target.registry.authority().parse()

@@ -199,7 +199,8 @@ impl PartsReader {
         // below.
         self.error = Some(PullError::Poisoned);
         // If a manifest understates a layer's length, the digest fails although the parts are
-        // right. A request for one byte shows the real length.
+        // right. A request for one byte shows the real length. The client is waiting, so this
+        // request skips the limit on concurrent fetches.
         let BlobRequest {
             upstream_request,
             length,
@@ -376,7 +377,7 @@ struct PendingPart {
 struct FileInParts {
     pulls: Arc<Pulls>,
     request: Arc<BlobRequest>,
-    /// The byte counts and the rate limit of all parts together.
+    /// What the pulls of all parts share, such as the byte counts (`account`) and the rate limit.
     download: Arc<Download>,
 }
 
