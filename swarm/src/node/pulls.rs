@@ -175,7 +175,8 @@ impl Node {
             self.count_isolation_fallback(start.task);
         }
         let mut changed_pulls = self.sync_run_counts_and_resume(now);
-        changed_pulls.push(self.pulls.len() - 1);
+        let new_pull_index = self.pulls.len() - 1;
+        changed_pulls.push(new_pull_index);
         self.execute_pull_actions(changed_pulls, now);
     }
 
@@ -265,7 +266,8 @@ impl Node {
                 lease: None,
                 pieces,
                 release: false,
-                // This leaves the optional field unset, so the home does not pause the upstream.
+                // `Added` is an optional field of a message. It stays unset, so the home does not
+                // pause the upstream.
                 pause: Added::default(),
             };
             (home, Call::ReportPiece(request))
@@ -489,8 +491,8 @@ impl Node {
             Action::Blame { home, request } => {
                 self.call_home_for_pull(index, home, Call::ReportError(request), now)
             }
-            // The pull of a transient blob frees its pieces, so it must not offer any in a new
-            // session.
+            // A private home means that the blob is transient. Its pull frees its pieces, so it
+            // must not offer any in a new session.
             Action::OpenSession { peer } if active.private_home.is_some() => {
                 active.pull.handle_session_declined(peer, now)
             }

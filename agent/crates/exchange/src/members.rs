@@ -20,7 +20,8 @@ use crate::gossip::Member;
 /// has ended.
 const CONCURRENT_MEMBERS_MAX: usize = 128;
 
-/// How often a member is told that this node is still working on its request.
+/// How often a member is told that this node is still working on its request. `BACKOFF` is used
+/// only for its length, one second.
 const KEEPALIVE_INTERVAL: Duration = times::BACKOFF;
 
 /// The outcome of a request to a member.

@@ -58,6 +58,8 @@ impl Adapter for FileAdapter<'_> {
         Box::pin(async move {
             let services = self.services;
             let client_headers = client_request.headers();
+            // The hints are what is known of the file beyond its URL, such as its digest. They come
+            // from `darter get`, a preheat, a rule, or a link in a package index.
             let hints = &client_request.hints;
             let bypass = async |reason| {
                 let reply = services
@@ -88,8 +90,9 @@ impl Adapter for FileAdapter<'_> {
             if hints.digest.is_some() {
                 // If the client names the file's digest, the requests for the file's pieces do not
                 // compare validators (`ETag` or `Last-Modified`), because
-                // `upstream_request.version` is cleared below. If an earlier access check were
-                // reused, a change of the file would go unnoticed, and two versions could mix.
+                // `upstream_request.version` is cleared below. The digest reveals a changed file
+                // only once all its bytes are hashed, which a short range does not wait for. So
+                // each such request needs a new access check, or two versions could mix.
                 services
                     .authorizer
                     .file_checks
@@ -165,8 +168,9 @@ impl Adapter for FileAdapter<'_> {
                 task = Some(services.blobs.choose_task_id(current, earlier));
             }
             if digest.is_some() {
-                // The digest already detects a changed file. Requiring the validator as well could
-                // fail the download, because some upstreams send it only for a HEAD.
+                // The digest detects a file that changes during a whole download. Requiring the
+                // validator as well could fail the download, because some upstreams send it only
+                // for a HEAD.
                 upstream_request.version = None;
             }
             // A client that does not verify the file might resume an aborted download, and join two

@@ -108,6 +108,7 @@ enum Upgrade {
 /// A client's connection, or the one inside its tunnel.
 struct Connection {
     client_ip: IpAddr,
+    /// How the connection's requests reach the agent, and whether the client is trusted.
     inbound: Inbound,
     /// Tracks whether the client is reading its responses.
     activity: Activity,
@@ -129,7 +130,7 @@ impl Connection {
 /// The agent's HTTP server for clients, which all of its listeners share.
 pub struct Proxy {
     pub(crate) pipeline: Pipeline,
-    /// The listener's own certificate, if it has TLS.
+    /// The certificate with which the listeners serve TLS, if one is configured.
     tls: Option<ServerIdentity>,
     /// Performs TLS interception, if any host is configured for it.
     pub(crate) hijack: Option<TlsInterceptor>,
@@ -487,7 +488,8 @@ impl Proxy {
     ) -> Response<ResponseBody> {
         let metrics = &self.pipeline.services().metrics;
         metrics.misses.record_client_seen();
-        let is_connect = request.method() == Method::CONNECT && !connection.inbound.endpoints_only;
+        let opens_tunnel =
+            request.method() == Method::CONNECT && !connection.inbound.endpoints_only;
         let is_local_proxy_request =
             connection.inbound.is_loopback_client && request.uri().authority().is_some();
         let failure = match framing::check_safe_to_forward(&request) {
@@ -495,7 +497,7 @@ impl Proxy {
             Ok(()) if connection.inbound.is_pass_through_mode && !is_local_proxy_request => {
                 Refusal::PassThroughMode.into()
             }
-            Ok(()) if is_connect => match self.connect(&mut request, connection).await {
+            Ok(()) if opens_tunnel => match self.connect(&mut request, connection).await {
                 Ok(()) => return Response::new(body::full("")),
                 Err(failure) => failure,
             },

@@ -55,8 +55,9 @@ pub(crate) fn hash_prefix(blob: &Arc<Blob>, files: &Arc<BlobFiles>) {
         };
         let Some(piece) = piece else {
             // All pieces are hashed, so the digest can be compared. The check is not final if a
-            // piece was dropped meanwhile, or is dropped here. To *publish* a blob is to move its
-            // files from `partial/` to `blobs/`.
+            // piece was dropped meanwhile, or is dropped here. In the first case, `generation` is
+            // out of date, so the blob is neither completed nor poisoned, and both calls return
+            // `false`. To *publish* a blob is to move its files from `partial/` to `blobs/`.
             let is_check_final = if hasher.matches_or_has_no_digest(blob.task().digest()) {
                 publish::mark_complete_and_publish(blob, files, generation)
             } else if let Some(corrupt) = first_corrupt_piece(blob, files) {

@@ -86,7 +86,7 @@ impl CredentialsFile {
     }
 
     /// Returns the name of the target's repository below `via`, if the password may be sent there.
-    /// The API root has the name [`API_ROOT_REPOSITORY`].
+    /// The API root belongs to no repository, and gets the placeholder [`API_ROOT_REPOSITORY`].
     pub(crate) fn repository_if_password_applies<'a>(
         &self,
         target: &'a UpstreamTarget,
@@ -163,8 +163,9 @@ fn docker_config_password(text: &str, via: &Uri) -> Result<HeaderValue, PullSecr
     let authority = via.authority().map_or("", |authority| authority.as_str());
     let host: HostPort = authority.parse().map_err(|_| PullSecretError::NoPassword)?;
     let namespace = via.path().strip_prefix("/v2/").unwrap_or_default();
-    let prefix = format!("{}/{namespace}/", host.image_name_host());
-    let mut passwords = pull_secret_passwords(text, &prefix)?.into_iter();
+    let image_name_prefix = format!("{}/{namespace}/", host.image_name_host());
+    // A Kubernetes pull Secret has the same format as `config.json`.
+    let mut passwords = pull_secret_passwords(text, &image_name_prefix)?.into_iter();
     passwords.next().ok_or(PullSecretError::NoPassword)
 }
 

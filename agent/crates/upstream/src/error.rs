@@ -149,6 +149,8 @@ impl UpstreamError {
             | Self::LengthMismatch
             | Self::FileChanged
             | Self::InsecureRedirect => ErrorClass::UnusableByAgent,
+            // `InvalidResponse` also serves as the class for all remaining errors, even for those
+            // without a response.
             Self::Dial(_)
             | Self::CredentialsFile { .. }
             | Self::InvalidResponse(_)

@@ -109,8 +109,8 @@ impl IndexPage {
         // agent.
         let is_new_server_in_user_text =
             self.has_user_text && url.origin() != self.index_origin && !self.hosts.contains(server);
-        // The agent's path has no scheme, so the link's scheme must be the one that the agent would
-        // use for this server.
+        // The rewritten link does not record the original scheme, so that must be the one that the
+        // agent would use for this server.
         if has_credentials
             || is_new_server_in_user_text
             || url.scheme() != scheme_of(&self.index, server)
@@ -248,7 +248,7 @@ mod tests {
         let redirect = None;
         let mut page = page_of("https://idx", redirect);
         // The rows are consecutive tags of one page, so a comment or a `<base>` affects later rows.
-        // `None` means that the tag stays as it is.
+        // `None` means that the tag stays as it is. `idx`, `f` and `g` are host names.
         for (tag, expected) in [
             ("<a href=/a-1.whl>", Some("<a href=AGENT/idx/a-1.whl>")),
             (

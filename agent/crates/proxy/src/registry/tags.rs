@@ -62,9 +62,9 @@ pub(crate) struct TagResolver {
     pub(crate) in_flight: SingleFlight<(TagId, AcceptHash), SharedLookup>,
 }
 
-/// A question to a tag's home. Other modules put another text in the tag's place. The home then
-/// tells the members that one of them has recently got a grant, or has begun a job that only one
-/// member needs to do.
+/// A question to a tag's home. Two modules reuse it with another text in the tag's place. `lookup`
+/// uses a manifest's digest, to share recent grants for that manifest between members.
+/// `cluster_job` uses a job's name, to learn whether another member has begun that job.
 #[derive(Clone, Copy)]
 pub(crate) struct TagQuery {
     pub(crate) tag: TagId,

@@ -1,5 +1,6 @@
 //! Reads a revision from the API of a model hub. A *revision* is one version of a model, with its
 //! files. Its *description* is the response of the API's `/revision` path, which names the commit.
+//! In URLs, and in `Model::revision`, a revision is given as a branch, a tag or a commit.
 //!
 //! The files come from the paged listing (`/tree`), as in huggingface_hub 2.9.0. A revision's
 //! description has a list of files too, but the hub truncates a long list without saying so.
@@ -100,7 +101,7 @@ struct LfsObject {
 enum Listing<E> {
     Files(Vec<ListedEntry>),
     /// The request for the first page has failed, but not because of an outage.
-    Unavailable(E),
+    FirstPageFailed(E),
 }
 
 impl<Api: HubApi> HubRepository<'_, Api> {
@@ -133,7 +134,7 @@ impl<Api: HubApi> HubRepository<'_, Api> {
         let mut entries = match self.list_path(commit_or_ref).await? {
             Listing::Files(entries) => entries,
             // Some hubs have no paged listing.
-            Listing::Unavailable(error) => {
+            Listing::FirstPageFailed(error) => {
                 self.described_files(commit.as_deref()).await.ok_or(error)?
             }
         };
@@ -221,7 +222,7 @@ impl<Api: HubApi> HubRepository<'_, Api> {
                 // The hub may lack the paged listing altogether, so the caller can try the
                 // description instead.
                 Err(error) if page == 0 && !Api::is_outage(&error) => {
-                    return Ok(Listing::Unavailable(error));
+                    return Ok(Listing::FirstPageFailed(error));
                 }
                 read => read?,
             };
