@@ -134,6 +134,7 @@ impl EntryView {
 /// appear on one line.
 fn describe(state: &HoldState, working_text: &str) -> String {
     match state {
+        // `problem` is the reason that the last check for a new revision has failed.
         HoldState::Ready { commit, problem } => {
             let commit = commit.as_ref().map(|commit| format!(" at {commit}"));
             let problem = problem.as_ref().map(|problem| format!(", but {problem}"));
@@ -158,7 +159,7 @@ fn describe(state: &HoldState, working_text: &str) -> String {
 /// `upstream_check_age_max` returns a duration for an entry's name, members check that entry's
 /// upstream for a new revision, unless their last check is more recent than that.
 pub(crate) async fn collect_entry_views(
-    status: &HoldStatus,
+    local_status: &HoldStatus,
     commander: Option<&Commander>,
     knows_all_members: bool,
     upstream_check_age_max: impl Fn(&str) -> Option<Duration>,
@@ -168,11 +169,11 @@ pub(crate) async fn collect_entry_views(
         node_selector: entry.node_selector.clone(),
         upstream_check_age_max: upstream_check_age_max(&entry.name),
     };
-    let entries = status.entries();
+    let entries = local_status.entries();
     let queries = Vec::from_iter(entries.iter().map(query));
     let commander = commander.filter(|_| !queries.is_empty());
     let ask_peers = OptionFuture::from(commander.map(|commander| commander.query_hold(&queries)));
-    let (local_report, peer_responses) = tokio::join!(status.report(&queries), ask_peers);
+    let (local_report, peer_responses) = tokio::join!(local_status.report(&queries), ask_peers);
     // Each node's name, and its states in the order of `entries`.
     let mut nodes = vec![(local_report.name, local_report.states)];
     let peer_responses = peer_responses.into_iter().flatten();

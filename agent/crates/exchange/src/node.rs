@@ -182,6 +182,7 @@ enum LoopEvent {
 /// The node, with the streams and jobs that execute its outputs.
 struct NodeLoop<'a, T> {
     node: Node,
+    /// Lets the node look up the members and the contents of the cache.
     view: Arc<AgentView>,
     tracker: Arc<GossipTracker>,
     /// The searches for holders that this node runs as a home.
@@ -367,6 +368,7 @@ impl<'a, T: Tracker + 'static> NodeLoop<'a, T> {
                         }
                     }
                 },
+                // This node offers pieces to its neighbours.
                 NodeOutput::Have {
                     peers,
                     task,

@@ -90,7 +90,8 @@ pub(super) struct EvictionCandidate {
     pub(super) idle_time: Duration,
     pub(super) in_use: bool,
     /// Whether the blob is pinned, because this node has to keep it for an image or for an entry of
-    /// the `hold` list (see `pins`).
+    /// the `hold` list (see `pins`). It is never evicted to make room for another blob, but a sweep
+    /// evicts it as a last resort to meet the limits on space.
     pub(super) pinned: bool,
     /// Whether the blob is worthless: it is poisoned (its bytes are wrong), or is still provisional
     /// (its length is unconfirmed; see `space`) and so has no bytes.

@@ -61,7 +61,9 @@ pub(super) fn scan(directory: &CacheDirectory) -> Result<BTreeMap<Digest, DiskEn
                 .in_partial_directory
                 .add(is_journal);
         }
-        // `blobs/` is sharded by the first two hex digits of the digest.
+        // `blobs/` is sharded by the first two hex digits of the digest. Opening the cache
+        // directory does not check that other users cannot write to the shards, so that is done
+        // here.
         for prefix in (0..=u8::MAX).map(|byte| format!("{byte:02x}")) {
             let dir = directory.path().join("blobs").join(algorithm).join(&prefix);
             require_private_or_missing(&dir)?;

@@ -21,12 +21,12 @@ pub(super) struct ZoneState {
     holder_counts: Vec<u32>,
     /// The pieces that are on their way into the zone.
     pub(super) imports: BTreeMap<PieceIndex, Import>,
-    /// When a reader in the zone last waited too long for a piece that only spared holders had. For
-    /// `times::GONE` after that, the zone may import from the spared holders too.
-    ///
     /// While fewer members have the whole blob than there are zones, the home *spares* the uplinks
     /// of those holders. They then do not export a piece that another member has or is about to get
     /// (see the module `exporters`).
+    ///
+    /// This is when a reader in the zone last waited too long for a piece that only spared holders
+    /// had. For `times::GONE` after that, the zone may import from the spared holders too.
     pub(super) reader_starved_at: Option<Instant>,
 }
 
@@ -48,7 +48,7 @@ pub(super) struct ZoneRequest<'a> {
     pub(super) from: NodeId,
     pub(super) request: &'a PullPieceRequest,
     /// The members that the home must not name to `from`: `from` itself, the members that it has
-    /// complained about, and those that the home has banned.
+    /// complained about, and those that the home has banned after the complaints of others.
     pub(super) distrusted: &'a BTreeSet<NodeId>,
     /// The zone of `from`.
     pub(super) zone: Zone,

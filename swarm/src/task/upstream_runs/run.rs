@@ -44,8 +44,8 @@ pub(super) struct Run {
     /// The time from which `silence_timeout` counts. It is the latest of these events:
     ///
     /// - The run has started, or has received bytes.
-    /// - The run was kept from reading, because it has no lease. The upstream is not to blame for
-    ///   that wait.
+    /// - The run was kept from reading, as a regular run without a lease is while the home
+    ///   responds. The upstream is not to blame for that wait.
     /// - While the response is `Preparing`, this crate's caller has reported that it still awaits
     ///   the headers.
     pub(super) last_active: Instant,

@@ -44,7 +44,8 @@ impl UpstreamRuns {
 
 impl Downloader {
     /// Sets whether a long run may get tail runs. Call this regularly, because the value changes as
-    /// the pull's clients come and go. For example, a client's signed request allows no tail runs.
+    /// the pull's clients come and go. For example, a request with signed headers allows no tail
+    /// runs: its response may have a checksum, which is verified only if it is read to its end.
     pub fn set_may_fetch_tails(&mut self, may_fetch_tails: bool) {
         self.upstream_runs.may_fetch_tails = may_fetch_tails;
     }
@@ -65,6 +66,8 @@ impl Downloader {
             && self
                 .upstream_runs
                 .are_pieces_taken_within(self.tuning.unshared_piece_wait_max, now);
+        // `may_start_any_run` allows one run beyond this pull's limit on runs. `next_tail` uses
+        // that run only to replace a tail run that has failed.
         while is_allowed
             && self.upstream_runs.may_start_any_run(now)
             && let Some(pieces) = self.next_tail(now)
@@ -109,6 +112,7 @@ impl Downloader {
             // read the preceding pieces, which are already stored, and meanwhile the client would
             // get no byte. So the gap is filled even at the node's limit on runs.
             Some(covered) => tail_end - covered.0 - 1,
+            // Any other tail run must stay within both this pull's limit on runs and the node's.
             None if !self.upstream_runs.can_start_regular_run(now)
                 || !self.is_another_run_allowed() =>
             {

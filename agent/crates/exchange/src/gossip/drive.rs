@@ -327,7 +327,9 @@ impl GossipLoop {
             return;
         }
         // Discovery may find this node's own address, for example in a list that all nodes share.
-        // `named` returns such addresses first, and then the other bootstrap addresses.
+        // `named` returns such addresses first, and then the other bootstrap addresses. The order
+        // matters: the first reachable one decides, unless the route to any of them starts at the
+        // current address.
         let bootstrap_ips = self
             .bootstrap_addresses
             .named()
@@ -543,10 +545,10 @@ impl GossipLoop {
         self.choose_advertised_address();
         let own_address = self.membership.me().gossip_address;
         let alone = AloneStatus::new(since, &self.bootstrap_addresses, own_address);
-        if alone.expects_members() {
+        let should_warn = alone.expects_members();
+        if should_warn {
             tracing::warn!("{alone}");
         }
-        self.alone_warning
-            .record_check(now, alone.expects_members());
+        self.alone_warning.record_check(now, should_warn);
     }
 }

@@ -256,8 +256,9 @@ mod tests {
             name: "app".into(),
             when_registry_down: WhenRegistryDown::Seen,
         };
-        let request = darter_testing::origin("https://r/", &[("authorization", "Basic YTpi")]);
-        let hash = request.credential_hash();
+        let upstream_request =
+            darter_testing::origin("https://r/", &[("authorization", "Basic YTpi")]);
+        let hash = upstream_request.credential_hash();
         let bytes = |hex| *blake3::Hash::from_hex(hex).unwrap().as_bytes();
         let token_expiry = 0;
         for (identity, expected) in [

@@ -57,7 +57,8 @@ pub(crate) async fn reclassify_as_outage(
         }
         // `Unsuited` here means that the agent has asked whether the client may have the blob, and
         // the response was neither a usable grant nor a refusal. One cause is a gateway's HTML page
-        // in place of the blob, or of the token for it.
+        // in place of the blob, or of the token for it. So `needed_upstreams` includes the token
+        // service, if the request needs one.
         Ok(Description::Content(content))
             if matches!(content.grant, Err(MissReason::Unsuited))
                 && route
@@ -117,8 +118,8 @@ fn is_from_upstream(headers: &HeaderMap) -> bool {
 
 /// Returns whether a response has a Bearer challenge that does not report `insufficient_scope`.
 fn asks_for_token(response_headers: &HeaderMap) -> bool {
-    token::url_without_scope(response_headers).is_some()
-        && !token::challenge_has_error(response_headers, "insufficient_scope")
+    let has_bearer_challenge = token::url_without_scope(response_headers).is_some();
+    has_bearer_challenge && !token::challenge_has_error(response_headers, "insufficient_scope")
 }
 
 fn bad_gateway_failure() -> Failure {
