@@ -9,7 +9,7 @@
 //! | binds the listeners that it needs and has not inherited: `Prepared` | |
 //! | | stops accepting, leaves the cluster, unlocks the cache: `Released` |
 //! | opens the cache and joins: `Started` | |
-//! | | reports the successor to the service manager: `Retired` |
+//! | | names the successor to systemd as the main process: `Retired` |
 //! | `Listening`, with its addresses | |
 //!
 //! The *inheritance* is what the successor takes over: the listening sockets, the key that seals
@@ -71,8 +71,11 @@ enum Message {
         listeners: Vec<ListenerInfo>,
         /// The key that seals URLs.
         key: [u8; 32],
-        /// The ports for gossip and peers. Their sockets are not inherited, but bound again.
+        /// The running agent's ports for gossip and peers. Their sockets are not inherited, but
+        /// bound again.
         member_ports: Vec<u16>,
+        /// The running agent's cache directory. A successor with another directory first checks
+        /// that its own is usable.
         cache_dir: PathBuf,
     },
     /// The successor gives up, for this reason.
@@ -148,8 +151,8 @@ impl HotRestart {
         let _ = self.send(&Message::Failed(reason)).await;
     }
 
-    /// Tells the retired agent which listeners the successor uses. A standby closes the others,
-    /// because nobody would accept their clients.
+    /// Tells the retired agent which listeners the successor uses. If the retired agent stays as a
+    /// standby, it closes its other listeners, because nobody would accept their clients.
     pub(super) async fn send_listener_addresses(&mut self, inheritance: &Inheritance) {
         let addresses = inheritance
             .listeners

@@ -1,5 +1,5 @@
 //! A running agent: how it serves, hands over to a successor, and stops. A retired agent reaches
-//! the current agent through the *back channel*, a socket pair. Each successor gets that channel
+//! the newest agent through the *back channel*, a socket pair. Each successor gets that channel
 //! and the listening sockets in its `Inheritance`. A *transfer* is a client's running request or
 //! tunnel.
 //!
@@ -55,9 +55,9 @@ const DISCONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 /// The time allowed for uploads to end, after the clients have disconnected.
 pub(super) const UPLOAD_DRAIN: Duration = Duration::from_secs(2);
 
-/// The limit for the whole shutdown, if the configuration key `drain` is at its minimum. That key
-/// says how long a stopping agent waits for its clients. The systemd units and the manual rely on
-/// this limit.
+/// The limit for the whole shutdown, if the configuration key `drain` is at its minimum,
+/// `DRAIN_MIN`. That key says how long a stopping agent waits for its clients. The systemd units
+/// and the manual rely on this limit.
 pub(super) const STOP_MAX_WITH_SHORTEST_DRAIN: Duration = Duration::from_secs(10);
 
 /// The time reserved for the steps of a shutdown that have no timeout: ending loops and closing
@@ -400,7 +400,8 @@ impl RunningAgent {
             // A busy client may be about to send its next request. The wait lets that request still
             // use the peers.
             let stop_at = Instant::now() + REQUEST_GAP_MAX;
-            // The runs try to end by then between two pieces, so that no piece is left half read.
+            // The pulls' runs try to end by `stop_at`, at a boundary between two pieces, so that no
+            // piece is left half read.
             backend.pulls.running.announce_stop(stop_at.into_std());
             sleep_until(stop_at).await;
             // This tells the successor which upstreams are down.
@@ -441,7 +442,7 @@ impl RunningAgent {
                 }
             }
         };
-        // `keep_successor_waiting` never returns. It keeps the current agent from stopping before
+        // `keep_successor_waiting` never returns. It keeps the newest agent from stopping before
         // this retired agent has finished its transfers.
         tokio::select! {
             () = finished => {}
@@ -499,7 +500,8 @@ impl RunningAgent {
         self.stop_by(deadline).await;
     }
 
-    /// Drains the clients until `deadline`, leaves the cluster, and closes everything.
+    /// Waits for the clients' remaining transfers until `deadline`, leaves the cluster, and closes
+    /// everything. Unlike `wait_for_drain`, it does not wait for whole image pulls.
     pub(super) async fn stop_by(self, deadline: Instant) {
         let Self {
             inheritance,
@@ -566,6 +568,8 @@ impl Backend {
         }
         self.node_loop.abort();
         let _ = (&mut self.node_loop).await;
+        // The first `close` of the store writes its buffered pieces. The cache stays locked against
+        // a successor until `images` has saved its state too.
         tokio::join!(self.images.close(), self.store.close());
         self.store.close_and_unlock().await;
     }

@@ -1,5 +1,5 @@
 //! Finishes a DaemonSet whose pods do a job once on each node: waits until all its pods are ready,
-//! and then deletes it.
+//! which is taken to mean that their job is done, and then deletes it.
 
 use std::time::Duration;
 

@@ -7,6 +7,9 @@
 //!
 //! A *pulse* is one round of the node's periodic checks. Pulses are `times::PULSE` apart, unless
 //! the node is idle.
+//!
+//! The field `Node::home` is a `HomeRole`. It has the searches and the delayed calls, and its own
+//! field `home` is the `Home`, which has a `Swarm` for each task.
 
 use std::time::Instant;
 
@@ -63,8 +66,8 @@ impl Node {
         if let Some((task, geometry)) = self.home.task_wanted_by_caller(&call) {
             self.search_if_needed(from, task, geometry, view, now);
             // `runs` are the runs that the member is already fetching from the upstream. Delaying
-            // its lease would only interrupt that download, so leases stop waiting for the members'
-            // answers. The search above is still needed: the member may be fetching without a
+            // its lease would only interrupt that download, so leases stop waiting for the search's
+            // result. The search above is still needed: the member may be fetching without a
             // lease, and then no home has searched yet.
             if matches!(&call, Call::Register(request) if !request.runs.is_empty()) {
                 self.home.searches.record_upstream_fetch(task, now);
@@ -137,8 +140,8 @@ impl Node {
             .push_back(NodeOutput::Search { task, caller: from });
     }
 
-    /// Answers a call now. A PullPiece gets no lease while the home waits for a search to find
-    /// holders.
+    /// Answers a call now. If the task's leases must still wait for a search, a PullPiece is
+    /// treated as if its caller could not fetch, and so gets no lease.
     fn answer_call(
         &mut self,
         from: NodeId,
@@ -230,8 +233,9 @@ impl Node {
     /// a call is still delayed. A home *watches* the members whose silence would matter, such as
     /// those with a lease.
     pub(super) fn pulse_home(&mut self, view: &dyn NodeView, now: Instant) -> bool {
-        // A call is overdue after `times::PULSE`, even if its search still runs. If it waited much
-        // longer, its caller would conclude that this home is silent.
+        // A call is answered at the first pulse at which it has waited for `times::PULSE`, even if
+        // its search still runs. If it waited much longer, its caller would conclude that this home
+        // is silent.
         self.answer_delayed(|call| now >= call.received_at + times::PULSE, view, now);
         self.home.searches.expire(now);
         let HomeRole {
@@ -274,14 +278,14 @@ impl Node {
     /// Sends the home's updates to the members that may also be homes of its tasks.
     fn send_updates(&mut self, view: &dyn NodeView, now: Instant) {
         let this_node = self.id;
-        let other_ranked_members = |task: &TaskId| {
-            let mut ranked = view.ranked(task);
-            ranked.retain(|node| *node != this_node);
-            ranked
+        let other_homes_best_first = |task: &TaskId| {
+            let mut homes = view.ranked(task);
+            homes.retain(|node| *node != this_node);
+            homes
         };
         let updates = self
             .home()
-            .poll_updates_for_other_homes(now, other_ranked_members);
+            .poll_updates_for_other_homes(now, other_homes_best_first);
         if updates.is_empty() {
             return;
         }

@@ -22,8 +22,8 @@ impl Node {
     ///
     /// - It already uses no peers.
     /// - It needs pieces from another zone.
-    /// - Its neighbours need it, because more of them are still downloading than are holders. A
-    ///   *holder* here is a neighbour that has finished and offers all pieces that the pull lacks.
+    /// - Its neighbours need it, because more of them are still downloading than have finished and
+    ///   offer all pieces that the pull lacks (`Pull::holder_count`).
     ///
     /// `choose_window` is called last, when nothing else can prevent the change. It is therefore
     /// safe for it to make the blob transient in the cache. It returns how many pieces to fetch
@@ -39,7 +39,7 @@ impl Node {
         };
         let pull = &self.pulls[index].pull;
         // A private home cannot send the pull to holders in other zones, so the pull would fetch
-        // their pieces from the upstream instead.
+        // their pieces from the upstream instead, unless a finished neighbour has them all.
         let needs_imports = pull.downloader.has_exporters() && pull.holder_count() == 0;
         if pull.avoids_peers()
             || needs_imports

@@ -166,7 +166,8 @@ impl SavedProblems {
     /// Removes from the problems each registry that has turned out to be connected, and returns
     /// whether it has removed any. A registry is connected if the runtime has sent a request for it
     /// since the file was written, and the problem's `ConnectionEvidence` accepts that request.
-    /// `trusted_registries` are those that the agent's configuration names.
+    /// `requests` has the latest request that the agent has got from each runtime for each
+    /// registry. `trusted_registries` are those that the agent's configuration names.
     pub fn drop_connected(
         &mut self,
         requests: &[RuntimeRequest],

@@ -13,7 +13,8 @@ use super::target::UpstreamTarget;
 
 /// Maximum number of concurrent fetches per scope; further ones wait. Each fetch holds a connection
 /// and its buffers. A run is one fetch, so this equals the swarm's limit on runs.
-/// `Upstream::fetch_without_slot` is exempt.
+/// Probes, and fetches that a client is waiting for, can bypass the limit with
+/// `Upstream::fetch_without_slot`.
 pub const FETCHES_MAX: usize = darter_swarm::concurrency::RUNS_MAX;
 
 /// The number of scopes whose slots are stored. The least recently used scope is evicted. It gets

@@ -1,9 +1,9 @@
 //! Chooses the run to lease to a member, and the retry delay for a member that gets none.
 //!
 //! A *run* is a range of pieces that its *fetcher* gets from the upstream with one request. The
-//! *caller* is the member that asks for a lease. A member is *banned* if the home lists it as a
-//! holder to nobody, because others have complained about it (see the module `blame`). `Swarm` is
-//! the home's state for one task.
+//! *caller* is the member that asks for a lease. A *holder* here is a member that has a given
+//! piece. A member is *banned* if the home lists it as a holder to nobody, because others have
+//! complained about it (see the module `blame`). `Swarm` is the home's state for one task.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -26,8 +26,8 @@ struct LeaseRequest<'a> {
     geometry: Geometry,
     caller: NodeId,
     request: &'a PullPieceRequest,
-    /// The members that `caller` cannot get pieces from: itself, those that have failed it, and the
-    /// banned ones.
+    /// The members that `caller` cannot get pieces from: itself, those that it has recently
+    /// complained about, and the banned ones.
     distrusted: &'a BTreeSet<NodeId>,
     /// The members that no one can get pieces from.
     banned: BTreeSet<NodeId>,
@@ -364,6 +364,7 @@ impl Swarm {
         last_lease_id: &mut u64,
         now: Instant,
     ) -> Option<Lease> {
+        // `holder_counts` has one entry for each piece.
         let piece_count = self.holder_counts.len() as u32;
         let mut pieces_without_holder = Bitmap::new(piece_count);
         for piece in runs
@@ -388,10 +389,11 @@ impl Swarm {
         )
     }
 
-    /// Whether the first fetcher is still fetching the first piece alone. Every client waits for
-    /// that piece, so no other run should share the upstream's link with it. The rule does not
-    /// apply if another home may have granted leases (`leasing_deferred_until` is then set),
-    /// because members may have pieces that they have not reported to this home yet.
+    /// Whether the task's first fetcher must still be the only one, because no member has a piece
+    /// yet. This lasts for a limited period. Every client waits for the first piece, so no other
+    /// run should share the upstream's link with it. The rule does not apply if another home may
+    /// have granted leases (`leasing_deferred_until` is then set), because members may have pieces
+    /// that they have not reported to this home yet.
     fn is_first_fetcher_alone(&self, now: Instant) -> bool {
         self.leasing_deferred_until.is_none()
             && !self.has_holders()

@@ -15,7 +15,8 @@ pub(crate) struct UpstreamStatus {
     pub(super) health: UpstreamHealth,
     /// The failure of the last probe, unless the upstream has responded since.
     pub(super) error: Option<ProbeError>,
-    /// Whether the upstream's outages appear in the log and the metrics.
+    /// Whether the upstream's outages appear in the log and the metrics. Those of a registry behind
+    /// a pull-through cache, for example, do not.
     pub(super) is_shown_to_operator: bool,
     /// Whether other members are asked to probe the upstream too. They are asked if its outage
     /// would let clients without a grant of their own read its content: under `when_registry_down:

@@ -47,11 +47,12 @@ pub(crate) struct Challenges {
     /// Whether clients get a token service's tokens through the agent, as opposed to going there
     /// directly, and when that entry expires.
     tokens_through_agent: LruTable<RealmKey, (bool, Instant), ENTRIES_MAX>,
-    /// The running probes that decide an entry of `tokens_through_agent`.
+    /// The running probes of token services. Each decides an entry of `tokens_through_agent`, and
+    /// yields that decision.
     pub(super) realm_probes: SingleFlight<RealmKey, Option<bool>>,
-    /// For each registry, the URL at which to request an anonymous token. It comes from the latest
-    /// challenge whose realm cannot have been influenced by a client's headers (see
-    /// `may_influence_realm`).
+    /// For each registry, the URL at which to request an anonymous token, and so to probe the token
+    /// service. It comes from the latest challenge whose realm cannot have been influenced by a
+    /// client's headers (see `may_influence_realm`).
     token_urls: LruTable<Server, Uri, ENTRIES_MAX>,
 }
 
@@ -144,7 +145,7 @@ impl Challenges {
         keys.iter().find_map(|key| self.latest.get(key))
     }
 
-    /// Returns the registry's token service, if a challenge has named one.
+    /// Returns where to probe the registry's token service, if a challenge has named one.
     pub(super) fn token_service(&self, registry: &Server) -> Option<ProbeTarget> {
         Some(ProbeTarget::token_service(
             registry,

@@ -79,8 +79,9 @@ pub(super) struct PartialFile {
 
 impl PartialFile {
     /// Locks the partial file in the first free slot of `target`. Returns it with the point from
-    /// which a download with this `resume_key` can resume. That key is the URL without the query
-    /// parameters that `--filter` names, followed by the value of `--identifier`.
+    /// which a download with this `resume_key` can resume. That key identifies the upstream's file.
+    /// It is the URL without the query parameters that `--filter` says to ignore, followed by the
+    /// value of `--identifier`, which distinguishes files with the same URL.
     pub(super) fn open(
         target: &OutputPath,
         resume_key: &str,
