@@ -205,8 +205,9 @@ impl<'a> Download<'a> {
     fn describe(&self, listed: &RevisionFile, body: &FileBody) -> Result<HeldFile, HoldError> {
         let unknown_digest = None;
         listed.verify(body.length, unknown_digest)?;
-        // `has_version` says that the upstream identifies the version of the file, so that a change
-        // shows without a download. `Swarm(None)` is a file of unknown length.
+        // `has_version` says that the proxy has identified the version of the file, so that a
+        // change shows without a download. It is false for a file of unknown length (`Swarm(None)`)
+        // and for most bypasses, even if the response has an ETag or a date (`has_validator`).
         let (task, has_version) = match body.served_from {
             ServedFrom::Swarm(task) => (task, task.is_some()),
             // `Uncached` means that the proxy knew the file's version, and only the pull through
@@ -216,7 +217,8 @@ impl<'a> Download<'a> {
         };
         let previous = self.previous_files.get(listed.path.as_str());
         let had_version = previous.is_some_and(|previous| previous.has_version);
-        if listed.size.is_none() && had_version && !has_version && !body.has_validator {
+        let is_single_url = listed.size.is_none();
+        if is_single_url && had_version && !has_version && !body.has_validator {
             return Err(format!(
                 "{} no longer has an ETag or a date, so the response may be a gateway's and not the \
                  file. If it is the file, remove the entry and add it again",

@@ -59,7 +59,8 @@ struct PauseReport {
 }
 
 /// How long a pause is trusted if one, two, or at least three members report it. Each period begins
-/// with a member's first report.
+/// with a member's first report. Within the last period, a pause still ends at most
+/// [`times::BACKOFF_MAX`] after it was last reported.
 const TRUST_PERIODS: [Duration; 3] = [times::STALE, times::FORGET_AFTER, times::LONGEST_WAIT];
 
 impl PauseReport {

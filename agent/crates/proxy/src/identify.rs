@@ -264,8 +264,9 @@ impl RequestIdentifier {
         //   outage.
         let is_redirected_by_rule = client_request.link_map.is_none()
             && client_request.named_server != client_request.contacted_server;
-        let is_never_served_stale = client_request.outage_policy == WhenRegistryDown::Deny
-            || client_request.configured_bypass == Some(MissReason::Direct);
+        let operator_excludes_swarm = client_request.configured_bypass == Some(MissReason::Direct);
+        let is_never_served_stale =
+            client_request.outage_policy == WhenRegistryDown::Deny || operator_excludes_swarm;
         client_request.realm_origin =
             realm_origin.filter(|_| !is_redirected_by_rule && !is_never_served_stale);
         self.choose_credentials(
@@ -287,10 +288,11 @@ impl RequestIdentifier {
         Ok((client_request, via))
     }
 
-    /// Decides whether the agent signs in for a request, and with whose credentials.
+    /// Decides whether the agent signs in with credentials that have come with a request. The node
+    /// identity and the agent's own password at a pull-through cache are decided separately.
     ///
-    /// The agent signs in for only two kinds of request. The first kind is made by the agent
-    /// itself: for a preheat, or to ask a registry about an image that containerd already has
+    /// The agent does so for only two kinds of request. The first kind is made by the agent itself:
+    /// for a preheat, or to ask a registry about an image that containerd already has
     /// (`images::confirm`). The second kind carries credentials that an agent has sealed for this
     /// URL or server. Every other request keeps the client's headers.
     fn choose_credentials(
@@ -439,7 +441,8 @@ impl RequestIdentifier {
             .as_ref()
             .is_some_and(|tunnel| tunnel.address() == address);
         client_request.is_upstream_trusted = self.is_configured(&client_request.contacted_server);
-        // A *trusted client* is known to be on this machine, and may reach any server.
+        // A *trusted client* is known to be on this machine, and may reach any server. A loopback
+        // client normally counts as one only if the listener is on loopback too.
         if !inbound.is_trusted_client
             && !is_intercepted_server
             && !client_request.is_upstream_trusted
@@ -678,6 +681,7 @@ impl RequestIdentifier {
             (_, Some(hub)) => Item::Hub(hub.clone()),
             _ => Item::File,
         };
+        // For a registry, a stricter test replaces the one in `check_may_reach`.
         if let Item::Registry(registry_path) = &client_request.item {
             client_request.is_upstream_trusted =
                 self.is_trusted_registry(&client_request.contacted_server, registry_path);

@@ -2,7 +2,8 @@
 //!
 //! A piece's *record* is its entry in the blob's journal, and has its proof. A *held file* is a
 //! file outside the cache that the agent has written for the configuration's `hold` list. A blob's
-//! `CacheArea` is the subdirectory of the cache that has its files.
+//! `CacheArea` is the subdirectory of the cache that has its files. In the area `External`, that is
+//! only the journal, and the bytes are in a held file or in the container runtime's store.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -302,6 +303,7 @@ impl Blob {
                         data_and_journal,
                         &self.check_memo,
                     );
+                    // The blob may begin in the middle of a held file.
                     opened.blob_offset = held_file_offset.unwrap_or(0);
                     let opened = Arc::new(opened);
                     // After a failed sync to the disk, pieces are verified on every read.
@@ -364,7 +366,9 @@ impl Blob {
     /// upstream that claims to have that digest (`TaskId::claimed`), or names a file's version
     /// instead of a digest (`TaskId::file`).
     pub(super) fn is_named_by_more_than_digest(&self) -> bool {
-        self.task.content() != Some(*self.task.digest())
+        let digest_of_bytes = self.task.content();
+        let id_as_digest = *self.task.digest();
+        digest_of_bytes != Some(id_as_digest)
     }
 
     /// Returns whether the bytes are in a held file.

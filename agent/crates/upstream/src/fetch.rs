@@ -38,13 +38,13 @@ impl Upstream {
         bytes: Range<u64>,
         length: u64,
     ) -> Result<RangeBody, UpstreamError> {
-        let permit = self.acquire_permit(request).await?;
+        let slot = self.acquire_slot(request).await?;
         let mut body = self.fetch_without_slot(request, bytes, length).await?;
-        body._permit = permit;
+        body._slot = slot;
         Ok(body)
     }
 
-    async fn acquire_permit(
+    async fn acquire_slot(
         &self,
         request: &UpstreamRequest,
     ) -> Result<Option<OwnedSemaphorePermit>, UpstreamError> {
@@ -68,9 +68,10 @@ impl Upstream {
                 "the requested range is outside the blob",
             ));
         }
-        // With `WithRange`, the client's S3 signature covers its `Range` header, so the agent
-        // cannot ask for any other range. The blob is then the client's range of the file, and can
-        // only be fetched whole.
+        // `verbatim` is set if the client has signed its headers, as for S3, so that they must be
+        // sent unchanged. With `WithRange`, that includes `Range`, so the agent cannot ask for any
+        // other range. The blob is then the client's range of the file, and can only be fetched
+        // whole.
         if request.verbatim == Some(VerbatimHeaders::WithRange) && bytes != (0..length) {
             return Err(UpstreamError::RangeNotServed);
         }
@@ -113,7 +114,7 @@ impl Upstream {
         &self,
         request: &UpstreamRequest,
     ) -> Result<RangeBody, UpstreamError> {
-        let permit = self.acquire_permit(request).await?;
+        let slot = self.acquire_slot(request).await?;
         let extra_headers = None;
         let followed = self
             .request_blob(&Method::GET, request, extra_headers)
@@ -135,7 +136,7 @@ impl Upstream {
             .insert(request.url_and_credentials_hash(), Instant::now());
         Ok(RangeBody {
             idle_timeout: GENERATED_IDLE_TIMEOUT,
-            _permit: permit,
+            _slot: slot,
             ..self.range_body(response, length)
         })
     }
@@ -151,7 +152,7 @@ impl Upstream {
             remaining: expected_length,
             idle_timeout: IDLE_TIMEOUT,
             received_bytes_metric,
-            _permit: None,
+            _slot: None,
         }
     }
 }
@@ -308,7 +309,7 @@ pub struct RangeBody {
     idle_timeout: Duration,
     received_bytes_metric: Counter<u64, std::sync::atomic::AtomicU64>,
     /// This fetch's slot among the concurrent fetches (module `limit`). It is freed with the body.
-    _permit: Option<OwnedSemaphorePermit>,
+    _slot: Option<OwnedSemaphorePermit>,
 }
 
 impl fmt::Debug for RangeBody {

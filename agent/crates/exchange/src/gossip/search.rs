@@ -1,8 +1,9 @@
 //! Asks all members for the holders of a task, and answers the searches of other members.
 //!
-//! A node asks at most [`FAN_OUT`] members. In a larger cluster, the members are divided into that
-//! many groups. The node asks one member of each group, its *relay*, which asks the rest of the
-//! group. A thousand members thus respond in two round trips, over connections that stay open.
+//! In a cluster of more than [`FAN_OUT`] members, a node divides the members into at most that many
+//! groups. The node asks one member of each group, its *relay*, which asks the rest of the group. A
+//! thousand members thus respond in two round trips, over connections that stay open. Members that
+//! were silent in an earlier search are in no group, and the node asks each of them directly.
 
 use std::collections::BTreeSet;
 use std::pin::pin;
@@ -25,7 +26,7 @@ use tokio_util::task::AbortOnDropHandle;
 use super::view::AgentView;
 use crate::members::with_member_timeout;
 
-/// Limit on the members that a node asks at a time.
+/// Limit on the groups of a search, and on the silent members that it asks at a time.
 const FAN_OUT: usize = 32;
 
 /// Limit on the concurrent requests to a group whose relay has failed. It is low because the relays
@@ -274,7 +275,7 @@ impl HolderSearch {
             Ok(result) => result?,
             Err(_) => {
                 // Later searches do not wait for this member, but the current search still accepts
-                // a late response.
+                // a late response, for a further `times::GONE`.
                 lock(&self.silent).insert(member);
                 with_member_timeout(first_frame).await?
             }

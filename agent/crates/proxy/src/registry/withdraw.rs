@@ -100,14 +100,14 @@ impl Denial {
         let repository = &request.repository;
         let is_known =
             |digest| authorizer.is_known_to_exist(repository, RepositoryItem::blob(digest));
-        let is_new_blob = match request.path.resource {
+        let is_unknown_blob = match request.path.resource {
             Resource::Blob(digest) => !is_known(digest),
             _ => false,
         };
         // A push begins with a HEAD of each blob, and a 404 for a new blob is expected. Anonymous
         // clients are assumed not to push.
         let is_before_push =
-            is_new_blob && !client_request.is_get() && !principal.identity.is_anonymous();
+            is_unknown_blob && !client_request.is_get() && !principal.identity.is_anonymous();
         match failure.upstream_refusal_status()?.as_u16() {
             404 | 410 if !is_before_push => Some(Self::Missing),
             403 | 451 => Some(Self::BlockedOrRefused),
@@ -276,14 +276,16 @@ async fn forget_item(request: &RegistryRequest<'_>, item: RepositoryItem) {
 
 /// Ends the grants of these identities in the request's repository.
 async fn revoke(request: &RegistryRequest<'_>, identities: &[OutageIdentity]) {
-    let was_public = request
+    let was_readable_without_token = request
         .local_fact(&Subject::Access(Grantee::NoCredentials))
         .value()
         .is_some();
     let authorizer = &request.services.authorizer;
     authorizer.revoke(&request.repository, identities).await;
+    // A public repository may always ask for an anonymous token. So the refusal of a request
+    // without credentials shows a change only if such requests had a grant.
     let is_now_private = identities.contains(&OutageIdentity::AnonymousToken)
-        || (was_public && identities.contains(&OutageIdentity::NoCredentials));
+        || (was_readable_without_token && identities.contains(&OutageIdentity::NoCredentials));
     if is_now_private && request.repository.allows_stale() {
         // To record that a repository is public, members of release 0.2.0 (commit 13a7c7a) store a
         // tag with an empty name at that tag's home. That record must be removed too.
@@ -356,8 +358,9 @@ async fn may_read_witness(request: &RegistryRequest<'_>) -> Option<bool> {
     let upstream_request =
         with_only_credentials(request.request_for(RepositoryItem::blob(witness))?);
     let uses_get = true;
-    let check = check_file(&request.services.upstream, &upstream_request, uses_get);
-    match timeout(FOLLOW_UP_TIMEOUT, check).await.ok()? {
+    // The check of access to a file works for a blob's URL too.
+    let access_check = check_file(&request.services.upstream, &upstream_request, uses_get);
+    match timeout(FOLLOW_UP_TIMEOUT, access_check).await.ok()? {
         AccessResult::Granted { .. } | AccessResult::UnknownLength { .. } => Some(true),
         // The registry has deleted the witness. Its error names the blob as missing, and not the
         // repository, which shows that the client may see the repository.
