@@ -28,6 +28,7 @@ struct DerivedKeys {
     key_id: KeyId,
     /// The HKDF pseudorandom key from which the datagram key for each salt is derived.
     datagram_prk: hkdf::Prk,
+    /// The key for membership tags.
     tag_key: hmac::Key,
     /// The seed of the key pair that signs stored proofs again after the secret has changed
     /// ([`ClusterKeys::proof_under_sending_secret`]).
@@ -151,7 +152,8 @@ impl ClusterKeys {
     }
 
     /// Whether `signer` was tagged with the sending secret, which alone is certain to be in every
-    /// member's ring during a rotation.
+    /// member's ring. In a rotation, the operator adds the new secret to all rings before any
+    /// member sends with it, and removes the old one only after all members have switched.
     #[must_use]
     pub fn is_accepted_everywhere(&self, signer: &Signer) -> bool {
         self.is_tagged_with(&self.secrets[0], signer)
@@ -482,6 +484,7 @@ mod tests {
         let node_after_rotation = NodeKey::new(&new, &KEY_SEED, EPOCH).unwrap();
         assert!(new.accepts(&node_before_rotation.signer()));
         assert!(new.accepts(&node_after_rotation.signer()));
+        // This is why a rotation first adds the new secret to every ring.
         assert!(!old.accepts(&node_after_rotation.signer()));
         assert_eq!(
             ClusterKeys::new("lab", &[[1u8; 31]]).err(),

@@ -57,14 +57,14 @@ impl SpeedupProbe {
         }
     }
 
-    /// Records that `bytes` have arrived, and the `rates` of the open runs, each in bytes per
-    /// second.
-    pub(super) fn record(&mut self, bytes: u64, rates: &[f64], now: Instant) {
+    /// Records the arrival of a piece or a batch of `batch_bytes`, and the `rates` of the open
+    /// runs, each in bytes per second.
+    pub(super) fn record(&mut self, batch_bytes: u64, rates: &[f64], now: Instant) {
         match self {
             Self::Due(due_at) => {
                 let fastest_rate = rates.iter().copied().fold(0.0, f64::max);
                 if now >= *due_at && fastest_rate > 0.0 {
-                    *self = Self::start(bytes, fastest_rate, rates.len(), now);
+                    *self = Self::start(batch_bytes, fastest_rate, rates.len(), now);
                 }
             }
             Self::Running {
@@ -81,7 +81,6 @@ impl SpeedupProbe {
     }
 
     /// Starts a probe. `fastest_rate` is that of the fastest open run, in bytes per second.
-    /// `batch_bytes` is the size of the piece, or batch of pieces, that has just arrived.
     fn start(batch_bytes: u64, fastest_rate: f64, open_runs: usize, now: Instant) -> Self {
         let seconds = PROBE_BATCHES * batch_bytes as f64 / fastest_rate;
         let duration = Duration::try_from_secs_f64(seconds).unwrap_or(times::FORGET_AFTER);

@@ -1,5 +1,5 @@
 //! Small values that survive a restart. Each is encoded with the `postcard` crate, and has its own
-//! file in the cache directory.
+//! file in the cache directory. A `SavedFile` gives that file's name and current format version.
 
 use std::io;
 use std::path::Path;

@@ -111,10 +111,8 @@ impl Adapter for IndexRequest<'_> {
             let may_need_credentials = failure
                 .upstream_refusal_status()
                 .is_some_and(|status| matches!(status.as_u16(), 401 | 403 | 404));
-            if may_need_credentials
-                && client_request.is_anonymized()
-                && self.link_to_check().is_none()
-            {
+            let may_reach_server = self.link_to_check().is_none();
+            if may_need_credentials && client_request.is_anonymized() && may_reach_server {
                 return Ok(Reply {
                     served_from: redirect_bypass(),
                     ..Reply::redirect(client_request.url().to_string())
@@ -191,6 +189,7 @@ impl<'a> IndexRequest<'a> {
             let redirect = forwarder
                 .send_without_body(&Method::GET, &request, follows_redirects)
                 .await?;
+            // `require_success` fails only for an error status, so it lets a redirect pass.
             return Ok(Reply::new(
                 forwarder.require_success(redirect)?,
                 redirect_bypass(),

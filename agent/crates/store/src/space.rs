@@ -5,6 +5,8 @@
 //! upstream's response or a piece from a peer has confirmed the length. The reservation covers only
 //! the *wanted* pieces, which are those that a caller intends to write. Once nobody uses the blob,
 //! the reservation shrinks to the pieces that are stored.
+//!
+//! The *disk lock* is held to create, move or remove the cache's files.
 
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;

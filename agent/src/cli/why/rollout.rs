@@ -1,4 +1,5 @@
-//! Finds the latest rollout among the pulls that the nodes remember.
+//! Finds the latest rollout among the pulls that the nodes remember. The *query* is the argument of
+//! `darter why`, which names the content to explain.
 //!
 //! A *rollout* here is a group of pulls of the same content, on any nodes, with no long gap between
 //! them. It is inferred from the pulls' times alone, without asking Kubernetes.
@@ -65,6 +66,7 @@ fn start_time(pull: &PullSummary) -> SystemTime {
     started_at.unwrap_or(SystemTime::UNIX_EPOCH)
 }
 
+/// For a running pull, this is the time at which its node has made the summary.
 fn end_time(pull: &PullSummary) -> SystemTime {
     parse_time_or_1970(&pull.ended)
 }

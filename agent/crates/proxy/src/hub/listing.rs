@@ -3,8 +3,8 @@
 //! - In the listing of a repository's files, an entry has a *Xet hint*. That field makes clients
 //!   download the file with Xet, the hub's chunk-based protocol, which bypasses the agent.
 //! - A listing's `Link` header may name another server for the next page.
-//! - The response to a write has the URL of the write's result. Clients accept that URL only if it
-//!   starts with their `HF_ENDPOINT`, which is the agent's URL.
+//! - The response to a request that changes something on the hub has the URL of the result. Clients
+//!   accept that URL only if it starts with their `HF_ENDPOINT`, which is the agent's URL.
 
 use http::{HeaderMap, Uri};
 use serde_json::Value;

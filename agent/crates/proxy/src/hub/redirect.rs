@@ -9,8 +9,8 @@ use crate::endpoint::Endpoint;
 use crate::forward::UpstreamResponse;
 use crate::outcome::Failure;
 
-/// Maximum number of redirects within the hub. A renamed repository needs one. A file needs one too
-/// if the hub serves its bytes at another of its own URLs, and not from another server.
+/// Maximum number of redirects within the hub. A renamed repository needs one. The module `head`
+/// has this limit too, and also follows the redirect to a file's bytes if they are on the hub.
 pub(super) const REDIRECTS_MAX: usize = 5;
 
 /// `upstream_response` is the hub's response to `request`, a GET for `resource`. If the repository

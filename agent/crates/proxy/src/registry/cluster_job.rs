@@ -28,8 +28,8 @@ pub(super) struct ClusterJob {
 }
 
 impl ClusterJob {
-    /// Creates a job without claiming it. `name` is the made-up tag, such as `(skipped) DIGEST`. It
-    /// must begin with a parenthesis, which no real tag can contain.
+    /// Creates a job without claiming it. `name` is the made-up tag. It must begin with a
+    /// parenthesis, which no real tag can contain.
     pub(super) fn new(homes: Arc<dyn TagHomes>, repository: &Repository, name: &str) -> Self {
         Self {
             homes,
@@ -44,7 +44,8 @@ impl ClusterJob {
         let TagQuery {
             tag, accept_hash, ..
         } = self.query;
-        if self.homes.ask(tag, accept_hash, interval).await.is_some() {
+        let recent_result = self.homes.ask(tag, accept_hash, interval).await;
+        if recent_result.is_some() {
             return false;
         }
         let begun_at = Instant::now();

@@ -50,9 +50,9 @@ impl GetLimits {
 
     /// Accounts for received `bytes` and waits until the rate is within the limits again.
     pub(super) async fn throttle(&mut self, bytes: usize) {
-        let shared_rate = self.share.as_mut().map(RateShare::current_bytes_per_second);
+        let share_of_total = self.share.as_mut().map(RateShare::current_bytes_per_second);
         // The lower of the two limits applies, and 0 stands for no limit.
-        let rate = [self.own_rate, shared_rate.unwrap_or(0)]
+        let rate = [self.own_rate, share_of_total.unwrap_or(0)]
             .into_iter()
             .filter(|rate| *rate > 0)
             .min();

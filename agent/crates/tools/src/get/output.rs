@@ -134,8 +134,8 @@ pub(super) struct FileSink {
 
 impl FileSink {
     /// Opens the partial file of `target`. The bytes that an earlier invocation has left there can
-    /// be reused if it had the same `resume_key`. That key is the URL without the query parameters
-    /// that `--filter` names, followed by the value of `--identifier`.
+    /// be reused if it had the same `resume_key`. That key identifies the download, so that the
+    /// bytes of another URL are not resumed.
     pub(super) fn open(
         target: &OutputPath,
         resume_key: &str,

@@ -12,7 +12,7 @@ use crate::auth::{Auth, Credentials};
 use crate::version::FileVersion;
 use crate::{serialized, stored_form};
 
-/// The JSON form of an `UpstreamRequest`. That type explains the fields that have no comment here.
+/// The JSON form of an `UpstreamRequest`.
 #[derive(Serialize, Deserialize)]
 pub(super) struct RequestJson {
     #[serde(with = "serialized::url")]
@@ -22,10 +22,12 @@ pub(super) struct RequestJson {
     /// agent signs in on somebody's behalf.
     #[serde(with = "serialized::headers")]
     headers: HeaderMap,
+    /// The version of the file that a response must have.
     version: Option<FileVersion>,
     /// The URL to which the file's redirects must lead. Release 0.4.0 ignores this field.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     destination: Option<String>,
+    /// The slice of the file to fetch, or `None` for the whole file.
     part: Option<FilePart>,
     /// How the agent may sign in other than with a delegation, or `None` if in no other way.
     may_log_in: Option<MayLogIn>,
@@ -38,6 +40,7 @@ pub(super) struct RequestJson {
     token_refresh: HeaderMap,
     /// The registry behind a pull-through cache, as the `ns` parameter names it.
     namespace: Option<PullThroughNamespace>,
+    /// Whether the server is known to redirect downloads to a storage server, such as S3 or a CDN.
     #[serde(rename = "has_link")]
     redirects_to_storage: bool,
 }
