@@ -194,10 +194,10 @@ impl<W: PartialEq> DownloadSlots<W> {
         Some(bytes * 1_000_000 / span_micros.max(1))
     }
 
-    /// Adjusts the number of extra slots to the network's latency. `response_time` is the time that
-    /// peers take to respond to a turn that this node has given them
-    /// ([`crate::upload::Uploads::turn_response_time`]). There are two extra slots for each piece
-    /// that arrives in that time (`latency::extra_pieces` says why), up to
+    /// Adjusts the number of extra slots to the network's latency, `response_time`. This node
+    /// measures it while it uploads, as the time that peers take to respond to a turn
+    /// ([`crate::upload::Uploads::turn_response_time`]). A slot waits for the network twice per
+    /// piece. So there are two extra slots for each piece that arrives in that time, up to
     /// `Tuning::extra_in_flight_max`.
     pub fn adapt_to_latency(&mut self, response_time: Duration, now: Instant) {
         let free_before = self.free_slots();

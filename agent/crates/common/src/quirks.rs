@@ -16,8 +16,9 @@ use crate::runtime::Runtime;
 /// A behaviour of a client program that the agent works around or relies on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Quirk {
-    /// A range request of this client cannot silently produce a file that mixes two versions.
-    /// Either the client verifies what it downloads, or it seeks in a file and stores nothing.
+    /// If a file changes between two range requests, this client does not silently join bytes of
+    /// both versions. Either it verifies what it downloads, or it seeks in the file and stores
+    /// nothing.
     NeverMixesFileVersions,
     /// The client resumes a download with a closed range (`bytes=A-B`). Other clients use such a
     /// range only to read some bytes of a file, such as its table of contents.

@@ -63,7 +63,7 @@ pub(super) const SOCKET: &str = "/run/crio/crio.sock";
 /// The first port to suggest for mirrors, just after the proxy's default port.
 const FIRST_MIRROR_PORT: u16 = 65002;
 
-/// The first line of the drop-in.
+/// The first line of the drop-in, by which `darter node configure` recognises its own file.
 const HEADER: &str = "# Written by darter node configure; --undo takes it back.\n";
 
 /// An agent port that mirrors one registry.
@@ -150,7 +150,8 @@ pub(super) fn plan(setup: &RuntimeSetup<'_>) -> anyhow::Result<RuntimePlan> {
                 }
             }
             // A *rule* is a `[[registry]]` entry that the operator has written, and that covers
-            // several registries, such as one with the prefix `*.example.org`.
+            // several registries, such as one with the prefix `*.example.org`. The drop-in gets an
+            // entry only if no rule covers the registry, and no entry for it lists the agent yet.
             match rules::find(&config_files, &name) {
                 _ if has_entry_with_agent => {}
                 None => {

@@ -275,7 +275,7 @@ pub(super) fn undo(
     undo_except(root, runtime, &[])
 }
 
-/// Like [`undo`], but leaves the `kept` files as they are.
+/// Like [`undo`], but leaves the `kept` files as they are. They stay in the record.
 pub(super) fn undo_except(
     root: &FsRoot,
     runtime: RuntimeKind,
@@ -314,8 +314,7 @@ fn restore(
     for entry in entries_to_undo {
         let current = FileRecord::read_current(root, &entry.path, entry.link)?;
         // A missing file needs no undo, because it no longer points the runtime at the agent. For
-        // example, k3s deletes the configuration files that it has generated; see the module
-        // `rancher`.
+        // example, k3s deletes the configuration files that it has generated.
         if current == entry.before || current.is_none() {
             outcomes.push((entry, "unchanged"));
         } else if current.as_ref() != Some(&entry.after) {
@@ -340,7 +339,7 @@ fn restore(
     let has_edited = !record.files.is_empty();
     record.files.extend(kept_entries);
     if has_edited && !may_be_partial {
-        bail!("nothing was undone, because these files {edited}");
+        bail!("nothing was undone, because these files {message_end}");
     }
     for (entry, _) in outcomes
         .iter()

@@ -21,10 +21,10 @@ impl Swarm {
         rng: &mut impl Rng,
     ) -> Vec<NodeId> {
         let hidden = self.members_hidden_from(caller, now);
-        // A member's *degree* is the number of its neighbours. A member that has only just
-        // registered with a large swarm gets a lower degree. That leaves room for the members that
-        // have started at the same time, and are about to register. `SILENCE` is used here only for
-        // its length.
+        // A member's *degree* is the number of its neighbours, and `DEGREE_MAX` is its limit. A
+        // member that has only just registered with a large swarm gets a lower degree. Otherwise
+        // the earlier members would soon reach the limit, and could not be introduced to those
+        // that register next. `SILENCE` is used here only for its length.
         let registered_at = self
             .members
             .get(&caller)

@@ -109,13 +109,13 @@ impl<T: Tracker + 'static> NodeLoop<'_, T> {
         let now = clock::now();
         match outcome.reply {
             Ok(mut reply) => {
-                if let Some((pull, step)) =
+                if let Some((pull, node_access)) =
                     outcome.task.and_then(|task| self.pull_io_and_step(&task))
                 {
                     // The reply may contain a pause, which applies to the upstream requests with
                     // one client's credentials. If the pull can use another client's credentials,
                     // it removes the pause from the reply.
-                    pull.record_and_adjust_reply(&mut reply, step.node);
+                    pull.record_and_adjust_reply(&mut reply, node_access.node);
                 }
                 self.node.handle_reply(number, reply, now);
             }

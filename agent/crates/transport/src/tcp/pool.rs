@@ -140,6 +140,8 @@ pub(crate) struct TcpPool {
     /// Reports the handshakes in which one side has rejected the other.
     refusals: RefusalLog,
     incoming_streams: mpsc::Sender<IncomingStream>,
+    /// Knows which peers are reachable over TCP, and counts the reads on each peer's connections,
+    /// as signs that the peer is alive.
     live_connections: Arc<LiveConnections>,
     closing: CancellationToken,
     peers: BTreeMap<NodeId, TcpPeerEntry>,
@@ -149,8 +151,9 @@ pub(crate) struct TcpPool {
     dials: KeyedTasks<(Peer, Instant), Result<Conn, TcpOpenError>>,
     /// Incoming handshakes in progress, by remote address.
     handshakes: KeyedTasks<SocketAddr, io::Result<Accepted>>,
-    /// The probes of peers to which a dial has failed, to find out whether their TCP ports are
-    /// closed. A probe yields `true` if the port was closed and has opened since.
+    /// The probes of peers to which a dial has failed. A probe finds out whether the peer is alive
+    /// and still accepts no TCP connection, and reports that in the metrics. It yields `true` if
+    /// the port was closed and has opened since.
     port_probes: KeyedTasks<Peer, bool>,
     /// One task for each connection that this agent dialled and that carries a stream. The task
     /// returns the connection when the stream has ended.
@@ -536,8 +539,7 @@ impl TcpPool {
     }
 
     /// Removes a peer's entry if it has no connection, dial or waiting caller. `live_connections`
-    /// counts the reads on a peer's TCP connections, as signs that the peer is alive. The peer's
-    /// counter is removed too.
+    /// then forgets that the peer is reachable over TCP, and drops its count of reads.
     fn remove_if_empty(&mut self, peer: NodeId) {
         let has_waiting_callers = self
             .peers
