@@ -111,7 +111,7 @@ pub struct OwnStallDetector {
     /// as failed.
     grace_until: Option<Instant>,
     /// Until when a stall of at least `times::GONE` counts as recent.
-    just_stalled_until: Option<Instant>,
+    long_stall_recent_until: Option<Instant>,
 }
 
 impl OwnStallDetector {
@@ -125,7 +125,7 @@ impl OwnStallDetector {
         if lateness >= times::GONE {
             // Peers have given up on this node in the meantime, and its connections are dead. Until
             // it reconnects, it knows no holder of the pieces that its readers need.
-            self.just_stalled_until = Some(now + times::GONE);
+            self.long_stall_recent_until = Some(now + times::GONE);
         }
         // Any delay of more than one `times::PULSE` is a stall. The grace period gives peers their
         // whole timeout (`times::SILENCE`) again.
@@ -133,7 +133,7 @@ impl OwnStallDetector {
             self.grace_until = self
                 .grace_until
                 .max(Some(now + times::SILENCE))
-                .max(self.just_stalled_until);
+                .max(self.long_stall_recent_until);
         }
     }
 
@@ -151,7 +151,8 @@ impl OwnStallDetector {
     /// Whether this node has just stalled for so long that its peers have given up on it.
     #[must_use]
     pub fn has_just_stalled(&self, now: Instant) -> bool {
-        self.just_stalled_until.is_some_and(|until| now < until)
+        self.long_stall_recent_until
+            .is_some_and(|until| now < until)
     }
 }
 
@@ -212,7 +213,7 @@ mod tests {
     fn a_stall_starts_a_grace_period() {
         let mut now = Instant::now();
         let mut detector = OwnStallDetector::default();
-        // Returns the time left of the grace period, and whether the node has just stalled.
+        // Returns the time left of the grace period, and whether a long stall is recent.
         let mut wake_late_by = |detector: &mut OwnStallDetector, lateness| {
             now += Duration::from_millis(100) + lateness;
             detector.record_wake(now);

@@ -127,13 +127,15 @@ fn table_with_legend(images: &[ListedImage], agent_image: Option<&ImageName>) ->
 }
 
 /// Returns an image's cell in the column "IN AN OUTAGE". It names the *audience*: the clients that
-/// could start the image on a new node. If the image is not available offline under its name, the
-/// reason (the forecast's `gap`) follows in brackets.
+/// could start the image on a new node. A forecast has one audience for pulls `by_digest`, and one
+/// for pulls `by_name`. The cell shows the former, and says so if the two differ. If the image is
+/// not available offline under its name, the reason (the forecast's `gap`) follows in brackets.
 fn outage_cell(forecast: &OutageForecast) -> String {
     let mut text = json_name(forecast.by_digest);
     if forecast.by_name != forecast.by_digest {
         text += " by digest";
     }
+    // On these platforms of a multi-platform image, fewer clients would get it.
     if !forecast.except_platforms.is_empty() {
         text += &format!(" except on {}", forecast.except_platforms.join(","));
     }
@@ -148,7 +150,9 @@ fn outage_cell(forecast: &OutageForecast) -> String {
 fn legend(images: &[ListedImage]) -> Vec<String> {
     let mut by_term = BTreeMap::new();
     for ListedImage { outage, nodes, .. } in images {
-        by_term.extend(outage.gap.map(json_name).zip(outage.message.as_deref()));
+        let gap_term = outage.gap.map(json_name);
+        let gap_explanation = outage.message.as_deref();
+        by_term.extend(gap_term.zip(gap_explanation));
         let explanation = match outage.by_digest {
             Audience::KnownCredentials => Some(NEEDS_PULL_SECRET),
             Audience::NodeIdentity => Some(NEEDS_NODE_IDENTITY),

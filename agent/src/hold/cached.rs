@@ -18,8 +18,8 @@ use crate::preheat::error::FetchError;
 use crate::preheat::job::{PreheatJob, PreheatQueues};
 
 /// Prepares the preheat's HTTP client for an entry's downloads. `previous_downloads` are those of
-/// the entry's previous revision. If one of them is still cached, the client sends its request, but
-/// does not read the response's body.
+/// the entry's previous revision. If one of them is still cached, the client sends its request so
+/// that the upstream authorizes it, but does not read the response's body.
 pub(super) fn configure_client(
     context: &HoldContext,
     entry_name: &str,

@@ -161,7 +161,7 @@ pub(super) fn file(text: &str) -> ParseResult<PathBuf> {
 }
 
 /// The path of a file with a password, a token or a key. Later messages quote the path, so a value
-/// that may be the secret itself is refused here.
+/// that may be the secret itself is refused here, unless a file of that name exists.
 pub(super) fn secret_file(text: &str) -> ParseResult<PathBuf> {
     let path = file(text)?;
     if secret_values::may_be_secret(&path) {

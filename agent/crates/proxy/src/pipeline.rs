@@ -66,6 +66,8 @@ impl Pipeline {
             .iter()
             .map(|secret| secret.expose().as_slice());
         // These keys sign the URLs of the agent's own token service, and seal clients' passwords.
+        // They are derived from the cluster's secrets and from the node's own key, which `facts`
+        // stores.
         let realm_keys = Arc::new(RealmKeys::with_node_key(secrets, facts.clone()));
         let authorizer = Authorizer::new(
             upstream.clone(),
@@ -189,6 +191,8 @@ impl Pipeline {
         if let Some(reply) = runtime_requests::reply_for_test_image(&direct, metrics) {
             return Ok((Arc::new(direct), Ok(reply)));
         }
+        // `node_identity` is set if a credential provider matches the repository. The agent's own
+        // requests then sign in with that provider's password, unless they have other credentials.
         if let Some(identity) = &direct.node_identity
             && is_from_agent
         {
@@ -200,7 +204,7 @@ impl Pipeline {
         // Two outcomes are not recorded for `darter status`. One is that of a *confirmation*, the
         // agent's own request for an image that containerd already has (see `crate::confirm`). The
         // other is a challenge that a preheat gets, because the preheat then repeats its request
-        // with `agent_signs_in` set.
+        // with `agent_signs_in` set, which makes the agent answer the challenge itself.
         let will_be_repeated = inbound.is_preheat
             && !inbound.agent_signs_in
             && outcome.as_ref().is_err_and(Failure::asks_for_token);

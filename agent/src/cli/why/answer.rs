@@ -238,6 +238,7 @@ impl<'a> WhyReport<'a> {
 
     /// Says how much came from where, how long it took, and what the slowest pull waited for.
     fn describe_pulls(&self) -> Option<String> {
+        // While any pull is running, `slowest` is the slowest of the running ones.
         let (node, slowest) = *self.latest_rollout_pulls.first()?;
         let title = title(self.queried_name, self.query, &self.latest_rollout_pulls);
         let bytes = self.sum_over_rollout(|pull| pull.bytes);

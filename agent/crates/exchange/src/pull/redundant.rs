@@ -35,6 +35,7 @@ impl Pulls {
         let mut advertisers = gossip.announced_quarters_by_peer(task);
         // Gossip reports how many quarters of a task's pieces each member has.
         advertisers.retain(|(_, quarters)| *quarters == QUARTERS_ALL);
+        // `ADVERTISERS_MAX` is the number of advertisers that a home picks for a layer.
         advertisers.len() >= ADVERTISERS_MAX
             && !gossip.has_announced(self.context.node_key.id(), task)
             && self.reads.is_read_by_runtimes_only(task)

@@ -43,6 +43,8 @@ pub(super) fn task_in_earlier_release(
     let strips_signature = false;
     let url = strip_parameters(&request.url.to_string(), &hints.filter, strips_signature);
     let version = request.version.as_ref()?.value().as_bytes();
+    // Of the hints, this hashes only `identifier`. The filter has shortened the URL, but is not
+    // hashed itself.
     let mut name = NameHasher::for_version(&url, hints, version, length);
     // `headers_to_hash_or_seal` returns the request's headers, plus its delegation and its client
     // certificate in the shape of headers.

@@ -16,8 +16,8 @@ use crate::outcome::Refusal;
 pub struct S3Stores {
     /// The store for clients that use the agent's own address as their S3 endpoint.
     pub default: Option<Server>,
-    /// The stores for clients that use the agent as a proxy. The agent connects to these stores
-    /// with TLS.
+    /// The stores for clients that use the agent as a proxy (the setting `endpoints.s3_hosts`). The
+    /// agent connects to these stores with TLS.
     pub hosts: Vec<HostPattern>,
     /// The host names of the agent that a client may send in a signed `Host` header, apart from
     /// `localhost` and IP addresses.
