@@ -89,9 +89,10 @@ impl BlobReporter {
             previous_members = members;
             if is_first_report || has_member_left || !joined.is_empty() {
                 // When a member leaves, the new homes of its tasks can search for the holders.
-                // Large files (see `report_blobs`) are the exception. A member that wants one only
-                // asks the home whether it knows a holder, and otherwise pulls the file's parts,
-                // which are other tasks. So large files are reported whenever a member has left.
+                // Large files (see `report_blobs`) are the exception. A member that wants such a
+                // file starts no search. Unless the home already knows a holder, the member pulls
+                // the file's parts, which are other tasks. So large files are reported whenever a
+                // member has left.
                 let is_selected = |home, is_large_file| {
                     is_first_report || joined.contains(&home) || has_member_left && is_large_file
                 };

@@ -58,7 +58,7 @@ pub struct ImportedConfig {
     /// The configuration; `darter config check` accepts it.
     pub yaml: String,
     /// The settings that were dropped or changed, and why. There is always at least the note that
-    /// the agent has no peers.
+    /// the agent has no peers. Notes only share the type of problems, and do not fail the import.
     pub notes: Problems,
 }
 

@@ -62,8 +62,8 @@ impl Downloader {
         if self.is_optional_run(run) {
             self.trial = TrialState::BackingOff(now + times::BACKOFF_MAX);
             self.has_upstream_won_trial = Some(false);
-            // The upstream may have asked for a pause. The node collects `sample` from each of its
-            // pulls, and so learns of that pause.
+            // The upstream may have asked for a pause. The node learns of that pause from `sample`,
+            // the measurements of the upstream that it collects from each of its pulls.
             self.upstream_runs.sample.record_failure(error_class);
             self.upstream_runs.abandon(run);
             return self.advance(now);

@@ -101,8 +101,13 @@ impl HubRequest<'_> {
     pub(super) async fn can_read_first_byte(&self, file: &HubFile) -> Result<bool, Failure> {
         let upstream_request =
             whole_unconditional_request(&self.client_request.upstream_request, file.url.clone());
-        let by_get = true;
-        let access_result = check_file(&self.services.upstream, &upstream_request, by_get).await;
+        let uses_get_instead_of_head = true;
+        let access_result = check_file(
+            &self.services.upstream,
+            &upstream_request,
+            uses_get_instead_of_head,
+        )
+        .await;
         Ok(match access_result {
             AccessResult::Granted { length, .. } => length == file.length,
             AccessResult::UnknownLength { headers } => headers.get(ETAG) == file.headers.get(ETAG),

@@ -1,8 +1,9 @@
 //! A pull's requests to the upstream: the choice among its clients' requests, and the handling of
 //! failures.
 //!
-//! A client's *key*, its `pause_key`, is a hash of its URL and its user. When an upstream asks for
-//! a pause, the home applies it to the clients with the same key on all members.
+//! A client's *key*, its `pause_key`, is a hash of its URL and its user name (or its token's
+//! subject), and of no secret. When an upstream asks for a pause, the home applies it to the
+//! clients with the same key on all members.
 
 use std::time::{Duration, Instant};
 
@@ -159,10 +160,10 @@ impl PullIo {
         }
     }
 
-    /// While a run gets no response, *probes* the upstream: requests one byte with the URL and
-    /// headers of each other client. After `REPEAT_REQUEST_AFTER`, if the pull has neighbours, also
-    /// requests the run's range once more. The run stays open, because its upstream may only be
-    /// slow.
+    /// While a run's next byte is overdue, *probes* the upstream: requests one byte with the URL
+    /// and headers of each other client. After `REPEAT_REQUEST_AFTER`, if the pull has neighbours,
+    /// also requests the run's range once more. The run stays open, because its upstream may only
+    /// be slow.
     pub(super) fn probe_upstream_per_client(&mut self, run: RunId, node: &Node, now: Instant) {
         let pull = node.pull_of(&self.id().task);
         let has_neighbours = pull.is_some_and(|pull| pull.downloader.neighbours().next().is_some());
@@ -209,8 +210,8 @@ impl PullIo {
         }
     }
 
-    /// Handles the result of a probe. If the upstream has responded to `client`, the runs that have
-    /// received nothing are aborted, so that the pull repeats them with that client's request.
+    /// Handles the result of a probe. If the upstream has responded to `client`, the runs whose
+    /// first byte is overdue are aborted, so that the pull repeats them with that client's request.
     pub(super) fn handle_probe_result(
         &mut self,
         client: &PullClient,
