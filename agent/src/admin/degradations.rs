@@ -56,7 +56,8 @@ pub struct Degradations(Arc<Mutex<BTreeMap<Degradation, DegradationRecord>>>);
 #[derive(Debug)]
 struct DegradationRecord {
     message: String,
-    /// Set only for the failure of a successor in another container.
+    /// Set only for the failure of a successor in another container, such as the node's new agent
+    /// pod in a rolling update.
     expires_at: Option<Instant>,
 }
 
@@ -86,12 +87,12 @@ impl Degradations {
         );
     }
 
-    /// Clears the degradations that a successful reload resolves. `change` says which kind of
-    /// reload has succeeded: it is the degradation that a failure would have recorded.
-    pub fn clear_resolved_by(&self, change: Degradation) {
+    /// Clears the degradations that a successful reload resolves. `reload_kind` is the degradation
+    /// that this reload would have recorded if it had failed.
+    pub fn clear_resolved_by(&self, reload_kind: Degradation) {
         let mut records = lock(&self.0);
-        if change == Degradation::CredentialReload {
-            records.remove(&change);
+        if reload_kind == Degradation::CredentialReload {
+            records.remove(&reload_kind);
         } else {
             // The whole configuration was read again, including its certificates and secrets.
             records.clear();

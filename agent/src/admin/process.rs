@@ -72,7 +72,9 @@ fn redact_variables(variables: impl Iterator<Item = (OsString, OsString)>) -> Ve
             // have put a secret into a variable that darter does not know, such as `DARTER_SECRET`.
             // The configuration is then unusable, but the agent still runs, in pass-through mode.
             // An operator may also have put a secret into a setting that expects the path of the
-            // secret's file. The variables for such settings end in `_FILE` or `_KEY`.
+            // secret's file. The variables for such settings end in `_FILE` or `_KEY`, and their
+            // values are hidden unless they look like paths. Any setting's value is hidden if it
+            // looks like a PEM key or a cluster's secret.
             let expects_secret_file = name.ends_with("_FILE") || name.ends_with("_KEY");
             let is_harmless_setting = darter_config::is_known_variable(&name)
                 && !(expects_secret_file && darter_config::may_be_secret(value.as_ref()))

@@ -5,7 +5,8 @@
 //! - A *ticket* identifies a turn, from the peer's request for it onwards.
 //! - A *slot* is a place among the concurrent uploads.
 //! - A peer's *packet count* is the number of packets received from it.
-//! - A `PeerRefusal` of `None` tells the peer that this node is not to blame for the refusal.
+//! - A `PeerRefusal` is an optional `ErrorKind`. `Err(None)` refuses a request, and tells the peer
+//!   that this node is not to blame.
 
 use std::time::{Duration, Instant};
 
@@ -56,8 +57,8 @@ enum TurnPhase {
     Queued,
     /// The turn has been offered, and the peer has not chosen a piece.
     Offered,
-    /// The peer has chosen a piece, which waits for a slot.
-    Taken,
+    /// The peer has chosen its pieces, and their upload waits for a slot.
+    AwaitingSlot,
     /// The pieces are being sent.
     Serving,
     /// The peer is silent, and the upload continues without a slot.
@@ -198,7 +199,7 @@ impl Node {
             running_pull.pieces_no_neighbour_has.record_batch(pieces);
         }
         turn.chosen_pieces = Some(pieces);
-        turn.phase = TurnPhase::Taken;
+        turn.phase = TurnPhase::AwaitingSlot;
         turn.since = now;
         let piece_bytes = turn.geometry.piece_size().bytes();
         let steps = self

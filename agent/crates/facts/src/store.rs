@@ -92,8 +92,8 @@ pub struct FactStore {
     /// Announces manifests to the subscribers of [`Self::subscribe_to_served_manifests`].
     served_manifests: broadcast::Sender<(Scope, ResolvedTag)>,
     /// The queue to the agent's successor, once a hot restart has begun. It carries, in encoded
-    /// form, the facts that this agent learns *first-hand*: from an upstream, and not from a
-    /// member.
+    /// form, the facts that this agent learns *first-hand*: by recording them itself, and not from
+    /// another member's store.
     successor: OnceLock<mpsc::Sender<Vec<u8>>>,
 }
 
@@ -344,8 +344,9 @@ impl FactStore {
         lock(&self.unpublished).pop_first()
     }
 
-    /// Keeps the facts within their limits. `list_local_digests` returns the digests of the blobs
-    /// and manifests that this node has. Never returns.
+    /// Removes old grants for images that this node lacks, and evicts facts when the table is full.
+    /// `list_local_digests` returns the digests of the blobs and manifests that this node has.
+    /// Never returns.
     pub async fn run_trim_loop<F: Future<Output = BTreeSet<Digest>>>(
         &self,
         list_local_digests: impl Fn() -> F,

@@ -52,7 +52,8 @@ pub(super) fn record_parts_or_excerpt(pulls: &Arc<Pulls>, task: TaskId, length: 
         return;
     }
     let split_tasks = pulls.reads.split_tasks();
-    if !split_tasks.insert(task, length, pulls.sizes()) {
+    let is_new_entry = split_tasks.insert(task, length, pulls.sizes());
+    if !is_new_entry {
         return;
     }
     let is_delayed = form != Form::Parts;

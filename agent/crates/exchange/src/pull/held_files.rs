@@ -93,14 +93,14 @@ impl Pulls {
             let geometry = self.known_or_new_geometry(&task, length)?;
             let key = Arc::clone(&self.context.node_key);
             let sign = move |piece, digest| key.sign_piece(&task, &geometry, piece, digest);
-            // The import returns `false` if the cache has all of the task, or has a partial copy
-            // that is in use.
-            if self
+            // Nothing is imported if the cache has all of the task, or has a partial copy that is
+            // in use.
+            let is_imported = self
                 .context
                 .store
                 .import_held_file(task, geometry, location, sign)
-                .await?
-            {
+                .await?;
+            if is_imported {
                 self.announce_to_home(task).await;
             }
         }

@@ -118,6 +118,7 @@ pub(super) async fn fetch(
         .await?;
     let quotas = &request.state.quotas;
     quotas.record(repository, method, &upstream_response.response);
+    // `bytes` is `None` if the body is streamed to the client instead of being read into memory.
     let (response, bytes) = forwarder
         .buffer_or_stream(upstream_response, MANIFEST_BYTES_MAX)
         .await?;
@@ -207,10 +208,10 @@ fn identify_manifest(method: &Method, headers: &HeaderMap, bytes: &[u8]) -> Opti
     servable_manifest(digest, length, headers).filter(|_| length > 0)
 }
 
-/// Notifies the swarm that the client has this manifest, and may request its layers soon. If the
-/// manifest's `digest` is known, this also records which image the listed digests belong to, and
-/// has the module `complete` fetch the image's blobs if the configuration has nodes keep or unpack
-/// the image.
+/// Notifies the swarm that the client has this manifest, and may request its layers soon.
+///
+/// If the manifest's `digest` is known, this also records which image the listed digests belong to.
+/// If nodes are configured to keep or unpack that image, it starts to download the missing blobs.
 fn prepare_layers(
     request: &RegistryRequest<'_>,
     manifest: &ImageManifest,
@@ -301,10 +302,11 @@ pub(super) async fn from_swarm(
     }
     let memory_reservation = services.forwarder.buffers.reserve(length as usize);
     let Some((task, memory_reservation)) = request.task(digest).zip(memory_reservation) else {
+        // Either the memory for responses is used up, or the swarm cannot share this manifest,
+        // because it has a SHA-512 digest and comes from an untrusted registry.
         return Ok(None);
     };
-    // `BlobRequest::whole` leaves the field `client` as `None`. That field serves to prefetch a
-    // client's layers from the order of its requests for them, and a manifest is no layer.
+    // This request names no client, because only requests for layers guide prefetching.
     let blob_request = BlobRequest::whole(task, length, upstream_request.clone());
     let read = async { open_ranges(services, blob_request).await?.collect().await };
     let bytes = match read.await {

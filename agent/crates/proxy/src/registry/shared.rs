@@ -30,7 +30,7 @@ use crate::{body, range};
 
 /// Returns whether a client might write to the registry on the basis of a tag that it resolves.
 /// Given an outdated digest from a pull-through cache, such a client could delete or retag the
-/// wrong image.
+/// wrong image. Any client with credentials might do so, unless its program is known to only read.
 pub(crate) fn might_delete_or_retag(request: &UpstreamRequest, quirks: Quirks) -> bool {
     quirks.has(Quirk::MayDeleteOrRetag)
         || (!quirks.has(Quirk::OnlyReads) && !Principal::of(request).identity.is_anonymous())
@@ -153,6 +153,7 @@ async fn serve(
         (true, None) => return Ok(None),
         (false, _) => default_blob_headers(&content.digest),
     };
+    // This names the image in the agent's reports. It does nothing for a blob.
     request.record_image_name(content.digest);
     if !request.client_request.is_get() {
         return Ok(Some(Reply::head(headers, content.length)));

@@ -49,9 +49,8 @@ impl Egress {
         let name = server_name(&host)?;
         let link = self.connect_without_server_tls(&host, port, is_raw).await?;
         let server = Server::from_url(url).ok().filter(|_| presents_certificate);
-        // A request's `Auth` names its client certificate with a `CertificateId`. But that ID is
-        // outdated if the certificate has been reloaded since the request began. So the key of this
-        // lookup is `server`.
+        // Look the certificate up by server, because it may have been reloaded since the request
+        // began. The ID by which the request has named its certificate would then be outdated.
         let certificate = server.and_then(|server| self.certificates.for_server(&server));
         let certified_key = certificate.map(|certificate| certificate.certified_key.clone());
         self.tls
@@ -69,10 +68,12 @@ impl Egress {
         port: u16,
         is_raw: bool,
     ) -> Result<UpstreamStream, DialError> {
-        let Some(proxy) = self.proxies.select(is_raw, host, port) else {
+        let uses_https_proxy = is_raw;
+        let Some(proxy) = self.proxies.select(uses_https_proxy, host, port) else {
             return Ok(UpstreamStream::Plain(self.dialer.dial(host, port).await?));
         };
-        // The proxy resolves the name, so the agent cannot check the addresses behind it.
+        // Clients must not reach forbidden addresses, such as loopback. The proxy resolves a name,
+        // so the agent can check only the name itself, and not the addresses behind it.
         self.dialer.check_host_without_resolving(host, port)?;
         let (proxy_has_tls, proxy_host, proxy_port) = split_url(proxy.uri());
         let proxy_error = |reason| DialError::Proxy {

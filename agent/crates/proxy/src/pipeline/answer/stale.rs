@@ -19,7 +19,8 @@ use crate::respond;
 const HOT_RESTART_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// A candidate, paired with the client's request as it is sent on the candidate's route. A
-/// *candidate* is a route whose facts may yield a stale response.
+/// *candidate* is a route whose facts may yield a stale response. Its `policy` is the value of the
+/// setting `when_registry_down` that applies under its `verdict`.
 pub(super) type CandidateRequest = (Candidate, Arc<ClientRequest>);
 
 pub(super) struct StaleResponder<'a> {
@@ -96,11 +97,11 @@ impl StaleResponder<'_> {
         let adapter = self.adapters.for_request(request);
         let StaleResponse {
             confirmed_at,
-            serve,
+            serve: open_response,
         } = adapter
             .stale_response(candidate.policy, candidate.verdict)
             .await?;
-        let mut outcome = serve.await?;
+        let mut outcome = open_response.await?;
 
         let services = &self.adapters.services;
         let item = request.requested_item(services.blobs.names());
