@@ -173,7 +173,8 @@ impl Neighbour {
 
     pub(super) fn forget_all_offers(&mut self) -> Vec<PieceIndex> {
         let pieces = self.offered.iter().collect();
-        self.offered = Bitmap::new(self.offered.pieces());
+        let task_piece_count = self.offered.pieces();
+        self.offered = Bitmap::new(task_piece_count);
         pieces
     }
 
@@ -382,11 +383,13 @@ impl Neighbour {
                 // together.
                 delay + delay.mul_f64(rng.random::<f64>())
             }
+            // The peer lacks a piece that it has offered.
             Some(ErrorKind::NotFound) => times::REPEAT_DELAY_MIN,
             Some(ErrorKind::Unreachable | ErrorKind::Silent) => {
                 self.failures += 1;
                 self.failure_backoff()
             }
+            // The peer has sent wrong bytes.
             Some(ErrorKind::Mismatch) => times::FORGET_AFTER,
         };
         self.extend_backoff(now + delay);

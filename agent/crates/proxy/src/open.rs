@@ -138,6 +138,7 @@ async fn from_swarm(
     {
         check_resumption(services, content, &range, length).await?;
     }
+    // `client` identifies a client for which the agent may prefetch the image's other layers.
     let (is_file, client) = match &content.kind {
         ContentKind::Blob { client, .. } => (false, client.clone()),
         _ if length < SWARM_FILE_BYTES_MIN => return Err(MissReason::Small.into()),

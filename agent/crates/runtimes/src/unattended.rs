@@ -24,9 +24,9 @@ use super::{company_proxy, connection, containerd, plan, report_lines, tls};
 /// Restores the runtime's original configuration files, and returns a report.
 pub(crate) fn undo(args: &NodeConfigureArgs) -> String {
     let root = FsRoot::new(&args.root);
-    let kept_files: &[DesiredFile] = &[];
+    let wanted_files: &[DesiredFile] = &[];
     let custom_next_steps = None;
-    let undone = record::undo_unedited(&root, args.runtime, kept_files)
+    let undone = record::undo_unedited(&root, args.runtime, wanted_files)
         .map(|file_outcomes| report_lines(&root, args.runtime, &file_outcomes, custom_next_steps));
     match undone {
         Ok(lines) => lines.join("\n"),
@@ -119,6 +119,8 @@ async fn write_and_test(
     };
     setup.includes_unnamed_registries &=
         !is_refused(ALL_REGISTRIES_LABEL) && !is_refused(UNNAMED_REGISTRIES_LABEL);
+    // A registry may be refused under its host, or under the name that it has in image references,
+    // such as `docker.io`.
     setup.registries.retain(|host| {
         !plan.skipped.contains(host)
             && !is_refused(&host.to_string())

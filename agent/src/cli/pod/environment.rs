@@ -3,13 +3,14 @@
 //! The variables do not begin with `DARTER_`. The chart can also run earlier releases of darter,
 //! which refuse any unknown variable with that prefix.
 //!
+//! An agent with a `pod_config_map` *follows* the section `hold` of its configuration file: it
+//! applies changes to that section while it runs.
+//!
 //! The *checksum* covers the environment variables and the extra files that the chart gives a pod.
 //! The chart writes it into the configuration file too. During a rollout, the mounted file may
 //! already be meant for the pod that will replace this one. If the variables or the extra files
-//! have changed, the agent can tell, because the file's checksum then differs from `pod_checksum`.
-//!
-//! An agent with a `pod_config_map` *follows* the section `hold` of its configuration file: it
-//! applies changes to that section while it runs.
+//! have changed, the file's checksum differs from `pod_checksum`, and the running agent does not
+//! apply that file's `hold`.
 
 /// The pod's settings. Outside Kubernetes, none is set.
 #[derive(Clone, Debug, Default, clap::Args)]

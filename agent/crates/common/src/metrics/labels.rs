@@ -28,8 +28,8 @@ pub enum FallbackReason {
     /// The blob failed its digest check and is fetched again.
     Poisoned,
     /// No pull could start (no cache space, a blob that cannot be shared, an upstream without
-    /// ranges, or a refusal), or the cache could not deliver the rest of a response. The client
-    /// received the bytes straight from the upstream.
+    /// ranges, or an upstream's refusal), or the cache could not deliver the rest of a response.
+    /// The client received the bytes straight from the upstream.
     NoCache,
 }
 

@@ -72,11 +72,11 @@ impl GossipTracker {
             .iter()
             .take(PRECONNECTED_BLOBS_MAX)
             .filter_map(|task| self.home(task));
-        // `received` counts the packets from a member on live connections only, so it is 0 if there
-        // is no connection.
+        // Only the packets on live connections are counted, so 0 means that there is no connection.
         let not_connected: BTreeSet<NodeId> = homes
             .filter(|home| self.view.packets_received_from(*home) == 0)
             .collect();
+        // Opening a stream sets up the connection. The stream itself is dropped unused.
         let dials = not_connected
             .into_iter()
             .filter_map(|home| self.view.transport_to(home))

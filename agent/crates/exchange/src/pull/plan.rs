@@ -178,11 +178,12 @@ impl Resumption {
 
 impl RangeRead {
     pub(super) fn new(request: &BlobRequest, range: Range<u64>) -> Self {
+        let expected_digest = request.task.content();
         Self {
             length: request.length,
             range,
             is_file: request.is_file,
-            has_digest: request.task.content().is_some(),
+            has_digest: expected_digest.is_some(),
             is_slice: request.upstream_request.part.is_some(),
             intent: request.intent,
         }
@@ -217,9 +218,10 @@ impl RangeRead {
 
     /// Returns whether the blob must be stored, and not only streamed, however slow the disk is.
     pub(super) fn needs_stored_copy(&self, sizes: &Sizes) -> bool {
+        let is_meant_to_fill_cache = self.intent.waits_for_slow_disk;
         // The bytes that a resuming client got earlier can only be checked by comparing the stored
         // blob with its digest.
-        self.intent.waits_for_slow_disk || (self.has_digest && self.resumption(sizes).is_some())
+        is_meant_to_fill_cache || (self.has_digest && self.resumption(sizes).is_some())
     }
 
     /// Returns whether the range is of a kind that an excerpt can serve.

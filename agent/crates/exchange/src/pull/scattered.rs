@@ -24,8 +24,8 @@ const SHORT_HEADER_RANGES: usize = 256;
 /// The limit on concurrent requests for the single ranges of one scattered run.
 const CONCURRENT_REQUESTS_MAX: usize = 16;
 
-/// Consecutive pieces are stored and reported together, up to this many bytes at a time. A larger
-/// piece is stored alone.
+/// Consecutive pieces are stored together, up to this many bytes at a time. A larger piece is
+/// stored alone.
 const STORED_TOGETHER_BYTES_MAX: u32 = 256 << 10;
 
 impl Run {
@@ -149,7 +149,7 @@ impl Run {
             }
         }
         // A body that is read to its end lets the next request reuse its connection. That is worth
-        // a short wait.
+        // a short wait, for which `BACKOFF` merely has a suitable duration.
         let _ = tokio::time::timeout(times::BACKOFF, body.try_next()).await;
         Ok(())
     }

@@ -125,9 +125,10 @@ pub(super) async fn test_after_challenge(
         retain_headers(&mut headers, |name| name == AUTHORIZATION);
     }
     // Without a token service, the password is tested at the registry's root (`/v2/`).
+    let registry_root_url = &route_info.upstream.url;
     let test = PasswordTest {
         may_ignore_password: realm.is_none(),
-        url: realm.unwrap_or_else(|| route_info.upstream.url.clone()),
+        url: realm.unwrap_or_else(|| registry_root_url.clone()),
         headers,
     };
     let reason = PasswordTestReason::Rejected;
@@ -245,6 +246,7 @@ async fn run_test(
     {
         return None;
     }
+    // `send_to_realm` also sends the tests that go to the registry's own `/v2/`.
     let status_with = async |headers: HeaderMap| loop {
         let mut request = Request::new(Bytes::new());
         *request.uri_mut() = test.url.clone();
