@@ -55,7 +55,7 @@ pub struct History {
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct Traffic {
-    /// The bytes that the swarm has fetched from upstreams of any kind.
+    /// The bytes that this node's pulls have fetched from upstreams of any kind.
     pub(super) from_registries: u64,
     pub(super) from_peers: u64,
     /// The bytes from each peer, by the address at which that peer serves pieces.

@@ -1,4 +1,8 @@
 //! Builds and starts all components of an agent.
+//!
+//! An agent stops in two steps, each with a cancellation token. `stop_clients` ends the tokio tasks
+//! that accept work from clients. `stop_peers` then ends those that serve peers, and all other
+//! background work. `client_tasks` and `peer_tasks` track these two groups.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -127,8 +131,8 @@ pub(super) async fn start(
     backend.tasks.peer_tasks.spawn(save_history);
     if let Some(pod) = &setup.pod.pod_name {
         let tasks = &backend.tasks;
-        // This stops `darter status` from showing a failed successor, once a rollback has deleted
-        // the successor's pod.
+        // After a failed hot restart, `darter status` shows the failure. This clears it once a
+        // rollback has deleted the pod of the failed successor.
         tasks.spawn_until_stop_peers(rollback::run(pod.clone(), admin.clone()));
         // `make_room` gets this pod deleted if, in a rolling update, the pod that is to replace it
         // does not fit on the node. An agent that intercepts TLS must stay, because it is docker's
@@ -549,13 +553,10 @@ impl Backend {
         let store = self.store.clone();
         let pulls = self.pulls.clone();
         let tracker = self.tracker.clone();
-        self.tasks
-            .spawn_until_stop_peers(repair::run(pulls.clone(), config.cache.scrub_interval));
-        self.tasks.spawn_until_stop_peers(housekeeping::run(
-            store.clone(),
-            self.gossip(),
-            tracker.clone(),
-        ));
+        let repair_corrupt_pieces = repair::run(pulls.clone(), config.cache.scrub_interval);
+        self.tasks.spawn_until_stop_peers(repair_corrupt_pieces);
+        let evict_blobs = housekeeping::run(store.clone(), self.gossip(), tracker.clone());
+        self.tasks.spawn_until_stop_peers(evict_blobs);
         self.tasks.spawn_until_stop_peers(self.images.clone().run());
         let remove_startup_taint = taint::remove_taint(config);
         let Some((gossip, discovery)) = self.gossip().zip(self.discovery.as_ref()) else {
@@ -572,6 +573,7 @@ impl Backend {
         self.tasks
             .spawn_until_stop_peers(RuntimeBlobSharer::share_blobs_on_peer_demand(pulls.clone()));
         if config.node.role == Role::Seed {
+            // A seed downloads from its peers the blobs whose home it is.
             let seeding = seed::run(
                 tracker.subscribe_to_completed_tasks(),
                 pulls.clone(),

@@ -53,6 +53,7 @@ pub(crate) struct Plugin {
 /// A provider's checked response.
 #[derive(Debug)]
 pub(crate) struct PluginResponse {
+    /// The passwords, each with the pattern of the images for which it is meant.
     pub(crate) keyring: Keyring,
     pub(crate) scope: CacheScope,
     pub(crate) cache_duration: Duration,

@@ -6,7 +6,7 @@
 //! - `mirror_entry` plans one registry's `hosts.toml`. `unnamed` covers the registries that are
 //!   named neither in the arguments of `darter node configure` nor in the agent's configuration.
 //! - `credentials` passes containerd's registry credentials to the agent, and `fallback` tells the
-//!   agent when containerd would not fall back to a registry.
+//!   agent if a registry's `hosts.toml` keeps containerd from falling back to that registry.
 //! - `blobs` lets the agent read containerd's blobs.
 //! - The other modules handle special cases: the table `registry.mirrors` (`mirrors`), settings
 //!   that are shared through symlinks (`links`), operating systems that generate containerd's files
@@ -81,13 +81,13 @@ fn flavour_or_system(setup: &RuntimeSetup<'_>) -> ContainerdFlavour {
 
 /// Returns where containerd's socket lies in this process's file system.
 pub(super) fn socket(setup: &RuntimeSetup<'_>) -> PathBuf {
-    let root = &setup.root;
+    let host_fs = &setup.root;
     let flavour = flavour_or_system(setup);
-    let settings = ContainerdSettings::read(root, &[MAIN_CONFIG_FILE.into()]).ok();
+    let settings = ContainerdSettings::read(host_fs, &[MAIN_CONFIG_FILE.into()]).ok();
     let settings = settings.filter(|_| flavour == ContainerdFlavour::System);
     let configured_path = settings.as_ref().and_then(ContainerdSettings::socket_path);
     let path = configured_path.unwrap_or(flavour.layout().socket);
-    root.locate(&root.resolve_symlinks(Path::new(path)))
+    host_fs.locate(&host_fs.resolve_symlinks(Path::new(path)))
 }
 
 /// Returns the command that restarts containerd.
@@ -100,18 +100,18 @@ fn plan_mirror_files(
     setup: &RuntimeSetup<'_>,
     flavour: ContainerdFlavour,
 ) -> anyhow::Result<RuntimePlan> {
-    let root = &setup.root;
+    let host_fs = &setup.root;
     // `lookup.folders` has the directories in which containerd looks for `hosts.toml` files (its
     // setting `config_path`). If the list is empty, containerd reads no such file.
     let (mut lookup, settings) = match flavour {
         ContainerdFlavour::K3s | ContainerdFlavour::Rke2 => {
             let file = rancher::generated_folder(flavour).join("config.toml");
-            let settings = ContainerdSettings::read(root, &[file])?;
+            let settings = ContainerdSettings::read(host_fs, &[file])?;
             (HostsLookup::from_settings(&settings)?, settings)
         }
         ContainerdFlavour::Microk8s => {
             let dir = Path::new(MICROK8S_ARGS_DIR);
-            let settings = ContainerdSettings::read(root, &[dir.join("containerd.toml")])?;
+            let settings = ContainerdSettings::read(host_fs, &[dir.join("containerd.toml")])?;
             (HostsLookup::with_folder(dir.join("certs.d")), settings)
         }
         ContainerdFlavour::K0s => k0s_lookup(setup)?,
@@ -161,20 +161,23 @@ fn plan_mirror_files(
             plan.add_or_refuse(setup, label, |plan| unnamed::plan(setup, &lookup, plan));
         }
     }
+    // At its start, a distribution such as k3s rewrites its generated files, and so undoes edits.
     plan.notes
         .extend(rancher::regeneration_warnings(flavour, &plan.files));
     // Some snapshotters fetch layers themselves, and ignore the mirrors.
-    snapshotter::add_findings_to_plan(root, &settings, &mut plan);
+    snapshotter::add_findings_to_plan(host_fs, &settings, &mut plan);
     // The plan also lists containerd's TLS certificates for registries, so that the agent can trust
     // the same CAs.
     plan.tls
-        .add_from_hosts_folders(root, &lookup.folders, &setup.registries);
+        .add_from_hosts_folders(host_fs, &lookup.folders, &setup.registries);
     for (host, tls) in settings.tls() {
         plan.tls
             .add_from_tls_table(host, |key| tls.get(key)?.as_str());
     }
     plan.refused.extend(lookup.unconfigurable_registries);
     plan.notes.extend(lookup.notes);
+    // `darter node configure` later tests whether containerd pulls through the agent, and reports
+    // this problem for the registries that fail the test.
     plan.likely_test_failure_causes
         .extend(lookup.problem.map(LikelyCause::for_all));
     plan.next_steps = lookup.next_steps;

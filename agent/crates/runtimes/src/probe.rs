@@ -236,6 +236,7 @@ pub(super) fn client_like_runtime(
         .transpose()?;
     let port = host.port.unwrap_or(if tls.is_some() { 443 } else { 80 });
     Ok(RegistryClient {
+        // For Docker Hub, the host to contact differs from the registry's name.
         host: api_host(host).to_owned(),
         port,
         tls,

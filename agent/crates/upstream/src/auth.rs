@@ -25,8 +25,8 @@ use crate::certificate::CertificateId;
 pub struct Auth {
     /// Whose credentials the request uses.
     pub credentials: Credentials,
-    /// Whether the password in the operator's `credentials_file` replaces the field `credentials`,
-    /// if that file is configured for the request's URL.
+    /// Whether the agent's own password for a pull-through cache replaces the field `credentials`,
+    /// if the request goes to a pull-through cache that has the setting `credentials_file`.
     pub may_use_credentials_file: bool,
     /// The node's client certificate, if the request may present it.
     pub certificate: Option<CertificateId>,

@@ -123,12 +123,12 @@ impl UpstreamComparison {
         cached: Bytes,
     ) -> Result<Bytes, UpstreamError> {
         let piece = self.blob.geometry().piece_at(rest.start);
-        let received = self.pulls.received_bytes(self.blob.task());
+        let byte_counts = self.pulls.received_bytes(self.blob.task());
         // A piece that the pull has fetched from the upstream since the client's request need not
         // be fetched again. The piece is known to be from the upstream only if no peer has sent the
         // pull anything.
         let is_just_fetched = !self.earlier_pieces.contains(piece)
-            && received.is_some_and(|received| received.from_peers == 0);
+            && byte_counts.is_some_and(|counts| counts.from_peers == 0);
         // A response that has been read to its end is dropped.
         self.response.take_if(|(_, end)| *end == rest.start);
         if self.response.is_none() && (is_just_fetched || !self.upstream_serves_ranges) {

@@ -31,7 +31,7 @@ pub struct RuntimeBlobSharer {
     /// The blobs that cannot be shared, and so are not read again.
     rejected: BTreeSet<TaskId>,
     /// When this sharer was created. A download that the runtime began later could have gone
-    /// through this agent, and counts as a bypass if it did not.
+    /// through this agent. If it did not, the metric `runtime_bypasses` counts it.
     started_at: SystemTime,
     /// The last error from reading the runtime's directory, so that it is logged only once.
     last_error: Option<String>,
@@ -52,7 +52,7 @@ impl RuntimeBlobSharer {
     }
 
     /// Imports one more blob, and returns its task. No import begins while a pull is writing. Never
-    /// resolves if the store may not serve runtime blobs.
+    /// resolves if no directory of runtime blobs is configured.
     pub async fn share_next_blob(&mut self) -> TaskId {
         if !self.pulls.context.store.may_serve_runtime_blobs() {
             return std::future::pending().await;
@@ -105,8 +105,8 @@ impl RuntimeBlobSharer {
         }
     }
 
-    /// Sets `pending` to the runtime's blobs that are not imported yet, and updates the metric of
-    /// the runtime's bypasses.
+    /// Sets `pending` to the runtime's blobs that are not imported yet, and counts those that the
+    /// runtime has downloaded without this agent.
     async fn scan(&mut self) {
         let store = self.pulls.context.store.clone();
         // This fails only when tokio is shutting down.
@@ -158,6 +158,7 @@ impl RuntimeBlobSharer {
             .await
         {
             Ok(is_imported) => is_imported,
+            // The runtime has deleted the blob, or the agent is shutting down.
             Err(StoreError::Gone | StoreError::Stopped) => false,
             Err(StoreError::Full { .. } | StoreError::Unwritable { .. }) => {
                 // The remaining blobs would fail too. Later scans list no blobs while the cache is

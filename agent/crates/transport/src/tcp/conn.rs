@@ -505,6 +505,7 @@ impl Conn {
         self.stopped_by_peer = false;
         self.ended_by_this_side = false;
         let (socket, _) = self.tls.get_mut();
+        // An idle connection does not need the large read buffer of a transfer.
         socket.shrink_read_ahead();
         Poll::Ready(Ok(()))
     }

@@ -28,7 +28,7 @@ pub enum RefusedAddress {
     #[error("not a unicast address")]
     NotUnicast,
     /// A numeric host, such as `127.1`, that parsers interpret differently. Refused whenever the
-    /// connection would go through a proxy, even if configured.
+    /// connection would go through a forward proxy, even if configured.
     #[error("an address in an unusual form")]
     AmbiguousNumericHost,
     /// An address and port that this agent listens on. Refused even if configured.
