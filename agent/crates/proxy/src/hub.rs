@@ -87,7 +87,7 @@ const UNKNOWN_TOKEN_MESSAGE: &str = "invalid credentials in authorization header
 pub(crate) struct HubRequest<'a> {
     services: &'a Arc<Services>,
     /// The cache of the hub's descriptions of files, per client. Each says whether the client's
-    /// access has been checked.
+    /// access has been checked. Grants for outages are separate from it, and are stored as facts.
     grants: &'a HubGrants,
     hub: &'a Arc<Endpoint>,
     client_request: &'a ClientRequest,
@@ -203,9 +203,9 @@ impl Adapter for HubRequest<'_> {
                 return None;
             }
             let stale = self.find_stale(policy).await?;
-            // The swarm does not serve a short file, so a GET needs the file's saved body. The
-            // `None` means that no fact says where that body is.
-            if let StaleContent::File(file, None) = &stale.content
+            // The swarm does not serve a short file, so a GET needs the file's saved body.
+            if let StaleContent::File(file, body_location) = &stale.content
+                && body_location.is_none()
                 && client_request.is_get()
                 && file.length < SWARM_FILE_BYTES_MIN
             {
@@ -233,7 +233,7 @@ impl Adapter for HubRequest<'_> {
             let mut refusal = response.extensions().get::<HubRefusal>().cloned();
             // Without an attached refusal, the hub's storage may have refused. If the hub has
             // described this URL to the client before, the agent asks the hub whether it refuses
-            // too.
+            // too. The inner `Err` is a response of the hub that describes no file.
             if refusal.is_none()
                 && self
                     .grants
@@ -597,11 +597,11 @@ impl<'a> HubRequest<'a> {
 
     /// Describes a file for `open`, which reads it from the swarm.
     fn content(&self, client_request: &ClientRequest, mut file: HubFile) -> Content {
-        // An entity tag that looks like a SHA-256 is trusted as one if a member has a copy of the
-        // file that has matched that digest. `choose_task_id` is used here only to find such a
-        // member: it returns its second argument only if a member is known to have that task. Its
+        // An entity tag that looks like a SHA-256 is trusted as one if a member already has or
+        // pulls the file under that digest. `choose_task_id` is used here only to find that out: it
+        // returns its second argument only if a member is known to have or pull that task. Its
         // first argument is a placeholder, an ID that no pull has.
-        let has_holder = |digest: &Digest| {
+        let is_known_in_cluster = |digest: &Digest| {
             let blobs = &self.services.blobs;
             let unused_name = name::for_any_version(&client_request.upstream_request);
             let task = self.task_for_digest(&file.url, *digest);
@@ -609,7 +609,7 @@ impl<'a> HubRequest<'a> {
         };
         file.digest = file
             .digest
-            .or_else(|| file.etag_as_digest().filter(has_holder));
+            .or_else(|| file.etag_as_digest().filter(is_known_in_cluster));
         let mut upstream_request =
             raw_file_request(&client_request.upstream_request, file.url.clone());
         upstream_request.redirects_to_storage = file.redirects_to_storage;
@@ -627,9 +627,9 @@ impl<'a> HubRequest<'a> {
         let length = Some(file.length);
         // If the bytes turn out wrong, the agent aborts the download. A client that then resumes at
         // a branch's URL could get the rest from the branch's next commit, so `version_guard`
-        // refuses that request. The client has asked for a branch or tag if its URL names no
-        // commit, while `file.url` has the commit that the hub has resolved it to.
-        let is_requested_by_branch =
+        // refuses that request. It applies if the client's URL names a branch or tag, and
+        // `file.url` names the commit to which the hub has resolved it.
+        let is_branch_resolved_to_commit =
             file.is_at_commit && !file_url::is_at_commit(client_request.url());
         Content {
             kind: ContentKind::HubFile,
@@ -649,7 +649,7 @@ impl<'a> HubRequest<'a> {
                 length,
                 headers: file.headers,
             }),
-            version_guard: is_requested_by_branch.then(|| VersionGuard {
+            version_guard: is_branch_resolved_to_commit.then(|| VersionGuard {
                 any_version_name: name::for_any_version(&client_request.upstream_request),
                 // These are the errors for wrong bytes.
                 risks_version_change: |error| {

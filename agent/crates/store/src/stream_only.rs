@@ -125,9 +125,13 @@ impl Blob {
     /// Makes the blob transient, if it may become stream-only. Returns how many pieces should
     /// arrive ahead of the reader from then on, or `None` if the blob was not made transient.
     pub fn make_transient(&self) -> Option<u32> {
-        // The next line returns `None` unless the blob has a reader that reads all of it. Pieces
-        // are freed only behind such a reader, so without one a transient blob would free nothing.
-        self.with_state(|state| state.whole_blob_reader_piece)?;
+        let has_whole_blob_reader =
+            self.with_state(|state| state.whole_blob_reader_piece.is_some());
+        // Pieces are freed only behind a reader of the whole blob, so without one a transient blob
+        // would free nothing.
+        if !has_whole_blob_reader {
+            return None;
+        }
         let buffer_bytes = self.context.buffer_usage.bytes_max();
         let window_bytes = WINDOW_BYTES_MAX.min(buffer_bytes / WINDOWS_PER_WRITE_BUFFER);
         let window_pieces = window_bytes / u64::from(self.geometry.piece_size().bytes());

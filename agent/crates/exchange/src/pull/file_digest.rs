@@ -82,7 +82,7 @@ pub(super) struct FileDigestVerifier {
     /// The part that the client is reading. It is `None` unless all of the client's bytes of that
     /// part come from the cache.
     cached_part: Option<CachedPart>,
-    /// The midstates that hashing has yielded for `cached_part`.
+    /// The midstates that hashing has yielded for `cached_part`, until `end_part` stores them.
     new_midstates: BTreeMap<PieceIndex, PieceMidstates>,
     /// The hashing job that is running.
     job: Option<JoinHandle<(BlobHasher, BTreeMap<PieceIndex, PieceMidstates>)>>,
@@ -130,6 +130,7 @@ impl FileDigestVerifier {
                     .await?
                     .advance_by_midstates(&stored_midstates)
             {
+                // The hasher has skipped to the end of the piece.
                 continue;
             }
             self.waiting.push((Some(piece), chunks));

@@ -57,6 +57,8 @@ pub(super) async fn find_or_pull(
             "the blob or the requested range is empty",
         ));
     }
+    // The cache may drop a layer instead of writing it, but only if no client other than a runtime
+    // has read it.
     pulls
         .reads
         .record_client_kind(task, request.client.as_ref());
@@ -67,7 +69,7 @@ pub(super) async fn find_or_pull(
     if let Some(blob) = find_excerpt(pulls, &request) {
         return Ok((PullReader::stored(&blob, range).into_stream(None), None));
     }
-    // For a long, open-ended range (`bytes=N-`), the whole blob is pulled, because only the whole
+    // For a long tail of the blob (`bytes=N-`), the whole blob is pulled, because only the whole
     // blob can be checked against its digest.
     let needed_range =
         if RangeRead::new(&request, range.clone()).is_long_open_ended_with_digest(pulls.sizes()) {

@@ -117,7 +117,7 @@ impl StaleSearch<'_> {
             .await;
         // In the order of `subjects`: the response saved under the commit, the one saved under the
         // requested revision's name, the listing's first page, and the fact that the commit exists.
-        // A response is saved under the name if it does not say which commit it is of.
+        // A response is saved under the revision's name if the hub has not named its commit.
         let [saved_at_commit, saved_by_name, listing, commit_fact] =
             subjects.map(|subject| hub_facts.local_fact(&subject));
         // A response that was saved under a branch's name counts only if it is newer than the one
@@ -131,10 +131,10 @@ impl StaleSearch<'_> {
             Some(_) => &commit_fact,
             None => fact,
         };
-        // The response under the branch's name is the first choice, except for a folder's listing
-        // (`Tree`). A listing names no commit, and may be of a later one than `commit`, so it is
-        // the last choice.
-        let (stale_content, source_fact) =
+        // If the response under the branch's name counts, it is the first choice. For a folder's
+        // listing (`Tree`) it is the last choice instead, because a listing names no commit, and
+        // may be of a later one than `commit`.
+        let (stale_content, fact_for_access) =
             if is_by_name_current && !matches!(resource.item, HubItem::Tree(_)) {
                 (self.saved_response(&saved_by_name).await?, &saved_by_name)
             } else if let Some(stale_content) = self.saved_response(&saved_at_commit).await {
@@ -152,12 +152,12 @@ impl StaleSearch<'_> {
             };
         let is_allowed = match stale_content {
             // Whoever may see the listing can also see which files are missing.
-            StaleContent::Absent(_) => self.may_list(source_fact).await,
-            _ => allows(source_fact),
+            StaleContent::Absent(_) => self.may_list(fact_for_access).await,
+            _ => allows(fact_for_access),
         };
         let confirmed_at = match revision_fact.value() {
             Some(_) => revision_fact.confirmed_at,
-            None => source_fact.confirmed_at,
+            None => fact_for_access.confirmed_at,
         };
         is_allowed.then_some(StaleHubResponse {
             confirmed_at,
@@ -205,7 +205,8 @@ impl StaleSearch<'_> {
         if saved.status != StatusCode::OK {
             return Some(StaleContent::Absent(headers));
         }
-        // Only the description of a file is saved with a `Location`.
+        // Only the description of a file is saved with a `Location`, which has the path of the
+        // file's URL on the hub.
         let Some((_, path)) = saved
             .headers
             .iter()

@@ -67,9 +67,9 @@ pub(super) fn spawn_missing_blob_downloads(
         if !job.try_claim(CLAIM_DURATION).await {
             return;
         }
-        // Having the bytes is not enough for an image to count as complete. The registry must also
-        // have confirmed that the repository has each blob, so `check` first asks the registry
-        // about each blob for which this node has no such fact.
+        // An image counts as complete only if a node has all its blobs, and the registry has
+        // confirmed that the repository has each of them. So `check` first asks the registry about
+        // each blob for which this node has no such fact.
         for (item, blob_request) in &items_and_requests {
             if !authorizer.is_known_to_exist(&repository, *item) {
                 authorizer

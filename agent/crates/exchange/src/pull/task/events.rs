@@ -44,7 +44,8 @@ pub(crate) enum PullEvent {
     SessionEnded(NodeId, SessionId, bool),
     /// A peer gives this node a turn.
     Turn(NodeId, Box<OfferedTurn>),
-    /// A request for a turn has failed.
+    /// A request for a turn has failed. Here and in `PeerBatchFailed`, the `PeerRefusal` has the
+    /// kind of error, or is `None` if the peer is not to blame, as when it is busy.
     TurnRequestFailed(NodeId, PeerRefusal),
     /// A batch from this peer has arrived, and is still being written to this node's cache. This
     /// event is repeated meanwhile, so that the peer is not blamed for the delay.
