@@ -110,17 +110,18 @@ impl Inheritance {
                 })?;
         }
         wanted.push(config.admin.listen);
-        let member_addresses = if config.secrets.is_empty() {
-            Vec::new()
-        } else {
+        let joins_cluster = !config.secrets.is_empty();
+        let member_addresses = if joins_cluster {
             vec![config.peer.listen, config.gossip.listen]
+        } else {
+            Vec::new()
         };
-        // `check_ports_bindable` binds each configured address as a test, except those in its
-        // argument. The argument has the addresses whose ports the running agent still occupies.
         let addresses = wanted.iter().chain(&member_addresses).copied();
-        config.check_ports_bindable(&Vec::from_iter(
-            addresses.filter(|address| self.is_used_by_running_agent(address.port())),
-        ))?;
+        let still_occupied: Vec<_> = addresses
+            .filter(|address| self.is_used_by_running_agent(address.port()))
+            .collect();
+        // This binds each configured address as a test, except those that are `still_occupied`.
+        config.check_ports_bindable(&still_occupied)?;
 
         let mut unused = self.listeners.clone();
         let mut listeners = Vec::new();

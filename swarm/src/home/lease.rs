@@ -233,6 +233,7 @@ impl Leases {
     /// age of the first lease.
     #[must_use]
     pub fn retry_delay_max(&self, now: Instant) -> Option<Duration> {
+        // `fetchers_max` is the highest value to which the limit can rise.
         if self.was_pause_requested || !(1..self.tuning.fetchers_max).contains(&self.active.len()) {
             return None;
         }
@@ -308,7 +309,8 @@ impl Leases {
     /// between the ranges that it wants (`scatter`).
     pub fn narrow(&mut self, id: LeaseId, pieces: impl Iterator<Item = PieceIndex>) {
         if let Some(lease) = self.active.get_mut(&id) {
-            lease.outstanding = Bitmap::new(lease.outstanding.pieces());
+            let blob_piece_count = lease.outstanding.pieces();
+            lease.outstanding = Bitmap::new(blob_piece_count);
             for piece in pieces {
                 lease.outstanding.insert(piece);
             }
@@ -344,11 +346,12 @@ impl Leases {
         if self.active.values().any(|lease| lease.reads_whole_blob) {
             return None;
         }
+        let blob_piece_count = missing.pieces();
         let all = PieceRange {
             first: PieceIndex(0),
-            count: missing.pieces(),
+            count: blob_piece_count,
         };
-        let lease = self.grant(id, node, all, missing.pieces(), now);
+        let lease = self.grant(id, node, all, blob_piece_count, now);
         if let Some(lease) = self.active.get_mut(&id) {
             lease.outstanding = missing;
             lease.reads_whole_blob = true;

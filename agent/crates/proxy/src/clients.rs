@@ -109,6 +109,7 @@ mod tests {
 
     const LIMITS: ConnectionLimits = ConnectionLimits {
         slots: 3,
+        // This limit does not apply to the test's clients, because they are on loopback.
         slots_per_address: 2,
         idle_since: Activity::stalled_since,
         evictable_after: Duration::from_secs(90),

@@ -69,6 +69,7 @@ impl HealthCheck<'_> {
 pub(super) async fn view(args: &StatusArgs, pods: &PodProblems) -> anyhow::Result<StatusView> {
     let agent = &args.agent;
     let mut health = agent.get_text("/readyz?verbose").await?;
+    // In this text, a line that starts with `[-]` is a failed check.
     for problem in pods.by_node.values() {
         let _ = writeln!(
             health,

@@ -218,8 +218,9 @@ fn open_checked(mut range: PlannedRange) -> BoxFuture<'static, Result<BlobStream
                 Ok(other.compare_with(bytes))
             }
             Check::WithholdResumedEnd(reread) => {
-                // The check runs after the range's last bytes. It adds no bytes, but its error ends
-                // the stream before the withheld end is released.
+                // The client resumes a download, and must not complete it if its earlier bytes were
+                // wrong. The check runs after the range's last bytes. It adds no bytes, but its
+                // error ends the stream before the withheld end is released.
                 let check =
                     stream::once(check_earlier_bytes(blob, reread)).map_ok(|()| Bytes::new());
                 Ok(withhold_end(
@@ -308,7 +309,8 @@ impl OtherCopy {
     }
 }
 
-/// Fails if a client that resumes a download may have wrong bytes from earlier responses.
+/// Fails if a client that resumes a download may have wrong bytes from earlier responses. `reread`
+/// says when the agent must first read the whole blob to find that out.
 async fn check_earlier_bytes(blob: RequestedBlob, reread: Reread) -> Result<(), PullError> {
     let RequestedBlob { pulls, request } = &blob;
     let BlobRequest {

@@ -41,7 +41,8 @@ pub(super) fn hosts_lookup_and_settings(
 ) -> anyhow::Result<(HostsLookup, ContainerdSettings)> {
     let root = &setup.root;
     let installed_version = || parse_version(&run_containerd(root, &["--version"])?);
-    let version = setup.containerd_version.or_else(installed_version);
+    let running_version = setup.containerd_version;
+    let version = running_version.or_else(installed_version);
     let mut settings = ContainerdSettings::read(root, &[MAIN_CONFIG_FILE.into()])?;
     if version.is_some_and(|version| version < MERGES_SINCE) {
         settings = settings.with_containerd_1_merging();
