@@ -2,8 +2,8 @@
 //!
 //! At each start, a distribution regenerates the `hosts.toml` of each registry in
 //! `registries.yaml`, and leaves the directories of other registries alone. So if `registries.yaml`
-//! lists a registry, this module adds the agent there. For any other registry, it writes a
-//! `hosts.toml` if possible (see `plan_hosts_file`). For the behaviour of k3s, see
+//! lists a registry, this module adds the agent to `registries.yaml`. For any other registry, it
+//! writes a `hosts.toml` if possible (see `plan_hosts_file`). For the behaviour of k3s, see
 //! `cleanContainerdHosts` in
 //! <https://github.com/k3s-io/k3s/blob/06ea261ce3f10517abfdc3532f5a1c56db06adc2/pkg/agent/containerd/config.go>
 //!
@@ -102,7 +102,7 @@ pub(super) fn check_no_embedded_mirror(hosts: &HostsConfig) -> Result<(), Proble
 }
 
 /// Returns a warning for each of `files` that the distribution has generated. The distribution
-/// replaces such a file when it starts, which undoes this command's edit.
+/// replaces such a file when it starts, which undoes the edit of `darter node configure`.
 pub(super) fn regeneration_warnings(kind: ContainerdFlavour, files: &[DesiredFile]) -> Vec<String> {
     let kind = command_line_name(&kind);
     let files = files.iter();
@@ -128,6 +128,7 @@ pub(super) fn plan(
     let mut plan = RuntimePlan::default();
     let mut listed_in_yaml = Vec::new();
     let yaml_settings = parse_yaml(&path, &text)?;
+    // The agent is to trust the CAs that containerd has for these servers.
     for (host, server_settings) in yaml_settings["configs"].as_object().into_iter().flatten() {
         plan.tls
             .add_from_tls_table(host, |key| server_settings["tls"][key].as_str());
@@ -308,10 +309,8 @@ fn plan_hosts_file(
         "server",
         value(super::names::server_url(host, &setup.config)),
     );
-    let agent = agent_entry(
-        &upstream::find(setup, &path, &document, host)?,
-        setup.tls_cert(),
-    );
+    let upstream_host = upstream::find(setup, &path, &document, host)?;
+    let agent = agent_entry(&upstream_host, setup.tls_cert());
     let mut hosts = Table::new();
     hosts.set_implicit(true);
     hosts.insert(&setup.agent_url(), Item::Table(agent));

@@ -285,12 +285,12 @@ impl CacheDirectory {
     /// a hash of the upstream (see `TaskId::claimed`).
     fn runtime_blob_path(&self, task_id: &Digest) -> io::Result<PathBuf> {
         let no_runtime = || io::Error::new(io::ErrorKind::NotFound, "no runtime has this blob");
-        let digest = TaskId::blob(*task_id).content().ok_or_else(no_runtime)?;
+        let content_digest = TaskId::blob(*task_id).content().ok_or_else(no_runtime)?;
         Ok(self
             .runtime_blob_dir()
             .ok_or_else(no_runtime)?
-            .join(digest.algorithm())
-            .join(digest.hex()))
+            .join(content_digest.algorithm())
+            .join(content_digest.hex()))
     }
 
     /// Records in which held file an external blob's bytes are. The blob's journal must exist
@@ -460,7 +460,7 @@ impl CacheDirectory {
         for (old, new) in [(&journal, &new_journal), (&data, &new_data)] {
             match rustix::fs::renameat(&source, old, &target, new) {
                 Ok(()) => {}
-                // If the target exists, the file was moved before a crash.
+                // If the file is in `target` already, it was moved before a crash.
                 Err(Errno::NOENT) => {
                     rustix::fs::statat(&target, new, AtFlags::SYMLINK_NOFOLLOW)?;
                 }

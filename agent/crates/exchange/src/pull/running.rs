@@ -297,7 +297,8 @@ async fn start(pulls: &Arc<Pulls>, demand: Demand<'_>) -> Result<Arc<PullHandle>
     Ok(handle)
 }
 
-/// Returns the bytes that must fit into the cache before a pull starts.
+/// Returns the bytes that must fit into the cache before a pull starts. If the store is set to
+/// verify each blob before it streams any of it, even a short range needs the whole blob.
 fn bytes_to_claim(pulls: &Pulls, demand: &Demand<'_>, geometry: Geometry) -> u64 {
     let store = &pulls.context.store;
     let Demand { task, length, .. } = demand;
@@ -393,7 +394,8 @@ pub(super) struct PullHandle {
     /// request to the upstream instead.
     pub(super) has_client_received_bytes: AtomicBool,
     /// The number of *background fetches*, which keep the pull running without a reader. Each is a
-    /// prefetch, or else a fetch that has no client and so uses only peers (see `repair`).
+    /// prefetch, or else a fetch that has no client and so uses only peers, such as the repair of
+    /// pieces that are corrupt on disk.
     pub(super) background_fetch_count: AtomicUsize,
     pub(super) events: PullSender,
 }

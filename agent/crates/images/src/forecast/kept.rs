@@ -85,12 +85,9 @@ impl KeptImagesCheck<'_> {
                 // The tag points to another image now. That is no gap if some node has the new
                 // image.
                 for digest in forecaster.current_digests(&cluster_facts, &image) {
-                    if self
-                        .search
-                        .latest_in_cluster(&image.name.with_digest(digest))
-                        .await
-                        .is_some()
-                    {
+                    let new_image_name = image.name.with_digest(digest);
+                    let found_on_some_node = self.search.latest_in_cluster(&new_image_name).await;
+                    if found_on_some_node.is_some() {
                         gap = None;
                     }
                 }

@@ -34,8 +34,9 @@ pub(crate) struct BlobGrants(LruTable<(Repository, OutageIdentity), BlobAccess, 
 #[derive(Default)]
 struct BlobAccess {
     /// When the identity was last served a byte of a blob. That proves its access for `GRANT_TTL`.
-    /// For a read with a token, this is instead the time at which the token was requested, because
-    /// a token still works after its owner has lost access.
+    /// A read with a token counts too, for the identity's clients that send their password. It
+    /// counts from the time at which the token was requested, because a token still works after its
+    /// owner has lost access.
     read_at: Option<Instant>,
     /// The identity's deferred manifests, newest first, each with the time of its request.
     deferred: Vec<(Digest, Instant)>,
@@ -88,7 +89,8 @@ impl BlobGrants {
     }
 
     /// Returns whether `identity` is anonymous, and the repository has served it a byte of a blob
-    /// within `GRANT_TTL`.
+    /// within `GRANT_TTL`. That shows the repository to be public, so a `HEAD` suffices to check
+    /// access to its other blobs.
     pub(super) fn is_anonymous_with_recent_read(
         &self,
         repository: &Repository,

@@ -99,7 +99,7 @@ pub(super) fn commit_location(
         .as_ref()
         .and_then(|links| links.to_agent_path(&commit_url));
     // A client that uses the agent as an HTTP proxy has no `link_map`, because it uses the hub's
-    // own paths.
+    // own paths. `requested_url` is the URL as the client wrote it, and `url()` goes to the hub.
     let path = path_at_endpoint.unwrap_or_else(|| {
         format!(
             "{}{}",

@@ -71,7 +71,9 @@ impl Heartbeat {
         &self,
         response: impl Future<Output = Response<ResponseBody>>,
     ) -> Response<ResponseBody> {
-        let request_heartbeats = async {
+        // Each sleep wakes the connection's task. hyper then flushes the `HeartbeatConnection`,
+        // which sends the interim response.
+        let mark_heartbeats_due = async {
             for _ in 0..BEATS_MAX {
                 sleep(INTERVAL).await;
                 self.is_due.store(true, Ordering::Relaxed);
@@ -81,7 +83,7 @@ impl Heartbeat {
         let response: Response<ResponseBody> = tokio::select! {
             biased;
             response = response => response,
-            never = request_heartbeats => never,
+            never = mark_heartbeats_due => never,
         };
         self.is_due.store(false, Ordering::Relaxed);
         response.map(with_held_back_bytes)
