@@ -148,10 +148,12 @@ pub enum HoldState {
     },
     /// The member has all of the entry.
     Ready {
-        /// The revision that the member has: a model's commit, or the hex digits of an image's
-        /// digest. It is `None` for a single file, and also if the upstream reports neither.
+        /// The revision that the member has: the first hex digits of a model's commit, or of an
+        /// image's digest. It is `None` for a single file, and also if the upstream reports
+        /// neither.
         commit: Option<String>,
-        /// Why the last check of the entry's upstream has failed, if it has.
+        /// A remark for the operator: why the last check of the entry's upstream has failed, or
+        /// else how the entry could take less disk space.
         problem: Option<String>,
     },
     /// The last attempt has failed for this reason.
@@ -375,7 +377,8 @@ pub enum TurnFrame {
     Pass,
 }
 
-/// One side's pieces at the start of a session.
+/// The pieces that one side offers at the start of a session. Later offers are
+/// [`SessionFrame::Have`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Offer {
     /// The task.

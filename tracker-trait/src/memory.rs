@@ -181,6 +181,8 @@ impl Tracker for MemoryTracker {
             .map(PieceIndex)
             .filter(|piece| !caller_pieces.contains(piece))
             .collect();
+        // The caller needs a source only for the pieces that none of its neighbours offers, which
+        // it lists in `request.lacking`.
         let mut sources = Vec::new();
         for piece in missing
             .iter()
@@ -265,6 +267,7 @@ impl Tracker for MemoryTracker {
         Ok(())
     }
 
+    // The "client" in the request's name is the calling member.
     async fn report_error(
         &self,
         _node: NodeId,

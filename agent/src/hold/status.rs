@@ -73,7 +73,8 @@ pub(super) struct EntryState {
     pub(super) problem: Option<String>,
     /// A message for the operator on how the entry could take less disk space.
     pub(super) space_saving_advice: Option<String>,
-    /// When the upstream's latest rate limit ends. An attempt before that time would fail.
+    /// The end of the latest pause that the upstream has asked for. No query starts an attempt
+    /// before that time.
     pub(super) rate_limited_until: Option<Instant>,
     /// The progress of the attempt that is running, if there is one.
     pub(super) progress: Option<Arc<PreheatProgress>>,
@@ -116,8 +117,8 @@ impl EntryState {
         };
         let problem = self.problem.as_ref().map(truncated);
         let attempt_age = self.last_attempt_at.map(|at| at.elapsed());
-        // A rate limit ends within minutes, unlike an outage. So during a rate limit, a wait does
-        // not settle for the last known revision.
+        // A rate limit ends within minutes, unlike an outage. So if a rate limit has kept the
+        // newest commit unknown, a wait does not settle for the last known revision.
         let awaits_end_of_rate_limit =
             query.upstream_check_age_max.is_some() && self.is_check_rate_limited;
         let needs_attempt = awaits_end_of_rate_limit
@@ -131,23 +132,25 @@ impl EntryState {
         } else {
             Duration::ZERO
         };
-        let is_rate_limited = self
+        let is_upstream_paused = self
             .rate_limited_until
             .is_some_and(|until| Instant::now() < until);
-        let may_start = self.progress.is_none() && !is_rate_limited;
+        let may_start = self.progress.is_none() && !is_upstream_paused;
         if needs_attempt && may_start && attempt_age.is_some_and(|age| age >= retry_delay) {
             self.wake.notify_one();
         }
         if awaits_end_of_rate_limit && self.is_ready && !self.may_be_outdated && received_bytes == 0
         {
+            // `Failed` shows the reason to the operator, and does not end the wait.
             return HoldState::Failed(
                 "it keeps its last revision, and waits for the end of the hub's rate limit".into(),
             );
         }
         // To a wait, a node that has a revision reports `Working`, and not `Ready`, until a recent
-        // attempt has confirmed that revision.
+        // attempt has confirmed that revision. The exception is a pause, in which no attempt can
+        // start.
         let awaits_attempt =
-            needs_attempt && self.is_ready && !self.may_be_outdated && !is_rate_limited;
+            needs_attempt && self.is_ready && !self.may_be_outdated && !is_upstream_paused;
         let is_downloading = received_bytes > 0 && received_bytes < total_bytes;
         if awaits_attempt || is_downloading {
             return working;

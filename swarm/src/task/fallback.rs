@@ -71,6 +71,8 @@ impl Downloader {
             neighbour.extend_deadlines(now + times::TIMEOUT);
         }
         self.handle_alive(peer, now);
+        // As with a delivery to another pull, this pull is only queued, so its readers' timers
+        // restart.
         self.handle_deliveries_to_other_pulls(std::iter::once(peer), now);
     }
 
@@ -305,7 +307,8 @@ impl Downloader {
     /// Fetches `piece` without a lease while no home responds. A reader has to wait again before
     /// each further piece is fetched, so that a frozen home does not make every member fetch
     /// everything. The time without a responding home is brief, since a node that reaches no other
-    /// home becomes its own home.
+    /// home becomes its own home. A homeless pull calls no home at all, and uses
+    /// `fetch_without_home` instead.
     fn fetch_unleased(&mut self, piece: PieceIndex, now: Instant) {
         // An upstream that ignores ranges cannot serve a single piece.
         if !self.upstream_runs.may_start_any_run(now) || self.upstream_runs.ignores_ranges() {

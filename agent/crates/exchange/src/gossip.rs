@@ -125,7 +125,7 @@ impl Gossip {
     }
 
     /// Whether `peer` is known to be in another zone than this node. It is `false` if either has no
-    /// zone.
+    /// `node.zone`, although the swarm treats all such members as one further zone.
     pub(crate) fn is_in_other_zone(&self, peer: NodeId) -> bool {
         let roster = self.roster.borrow();
         let own_zone = roster.me.zone;

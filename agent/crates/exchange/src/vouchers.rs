@@ -163,9 +163,9 @@ impl<'a> BatchVouchers<'a> {
         });
         let mut voucher = claim_with_midstates.and_then(|claim| cache.by_claim.get(&claim));
         if voucher.is_none() {
-            // This node may have accepted the piece by its midstates alone. It has no voucher for
-            // those midstates to send with the piece, so it must check the bytes against the digest
-            // in the proof.
+            // This node may have accepted the piece by its midstates alone, on the strength of a
+            // voucher that is not in the cache. It cannot send that voucher along, so it must then
+            // check the bytes against the digest in the proof. No other piece is hashed here.
             blob.confirm_piece_digest(piece, proof, bytes).await?;
             // A new claim that covers the midstates saves each receiver a hash. But if another
             // member has signed the proof, this node must check that signature before it makes a

@@ -84,7 +84,7 @@ pub(crate) enum ImageRequest {
     /// Like `List`, but each item is a `Some(ImageCopy)`.
     ListCopies,
     /// Requests the receiver's facts about many images. The reply is a `Some((Scope, SentFacts))`
-    /// for each group of them, then `None`.
+    /// for each group of facts, then `None`. The `Scope` names the group's repository or server.
     SelectFacts(FactFilter),
     /// Has the receiver probe an upstream. The reply is whether the upstream has responded, and
     /// `false` if the receiver cannot tell.
@@ -241,7 +241,8 @@ pub(crate) async fn send_list<T: Serialize + Sync>(
 }
 
 /// Answers [`ImageRequest::Keep`]. `work` carries out the order. It continues if the sender dies,
-/// because the sender may have kept the image, and this node then has to replace it.
+/// because the sender may have been keeping the image, and this node's copy then replaces the
+/// sender's.
 pub(crate) async fn send_when_done(
     mut stream: PeerStream,
     work: impl Future<Output = KeepReply>,

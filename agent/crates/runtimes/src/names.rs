@@ -5,10 +5,10 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use darter_common::host::DOCKER_HUB_HOSTS;
 use darter_config::{Config, HostPort};
 
-/// Docker Hub's name in image references.
+/// Docker Hub's name in image references, `docker.io`.
 pub(super) const DOCKER_HUB_NAME: &str = DOCKER_HUB_HOSTS[0];
 
-/// The host that serves Docker Hub's registry API.
+/// The host that serves Docker Hub's registry API, `registry-1.docker.io`.
 pub(super) const DOCKER_HUB_API_HOST: &str = DOCKER_HUB_HOSTS[1];
 
 /// Returns the host that a client contacts for a registry.

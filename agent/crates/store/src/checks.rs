@@ -10,8 +10,9 @@ use darter_common::lock::lock;
 use darter_tracker::{Bitmap, PieceIndex};
 
 /// The age at which all checks of a blob expire together. The age is tested when the blob's files
-/// are reopened. While the files stay open, it is tested only for an offloaded blob, whose files
-/// `writeback` keeps open without a reader. So the checks of any other open blob can get older.
+/// are reopened. While the files stay open, it is tested only for an offloaded blob, for which
+/// `writeback` keeps the runtime's file open without a reader. So the checks of any other open blob
+/// can get older.
 const CHECK_TTL: Duration = Duration::from_secs(60);
 
 /// An upper bound for one tick of any kernel's clock. Linux stamps a file with a coarse time that

@@ -1,5 +1,6 @@
 //! A home's handling of complaints about members that have failed to deliver to a peer, or that
-//! lacked a piece although the home had named them as its holders.
+//! lacked a piece although the home had named them as its holders. A `Swarm` is the home's state
+//! for one task, so complaints and bans apply to that task only.
 //!
 //! After a single complaint, the home only stops naming the accused member to the complainant. If
 //! the complaint is about missing pieces, the home *delists* them instead: it removes them from its
