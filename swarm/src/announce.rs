@@ -2,7 +2,7 @@
 //!
 //! An *event* is one gossiped message, such as that this node has started or completed a task.
 //! Every member relays every event, so the cluster as a whole has a budget of events. Each member
-//! hears all events and therefore computes the same *balance*, which is what remains of the budget.
+//! hears all events, and from them estimates the *balance*, which is what remains of the budget.
 //! While the budget is spent, new tasks go unannounced. No download depends on an announcement.
 
 use std::collections::VecDeque;
@@ -88,6 +88,7 @@ pub struct Announcer {
 enum Subject {
     /// How much of the task this node has.
     Progress(TaskId),
+    /// The task's geometry, which the event `Length` carries.
     Geometry(TaskId),
     /// A request that holders announce a task again. Only earlier releases send it.
     Recover(Option<TaskId>),
@@ -279,7 +280,7 @@ mod tests {
                 start,
             );
         }
-        // Each of the 50 tasks has queued its length and its completion. `NODE_BURST` allows half
+        // Each of the 50 tasks has queued its geometry and its completion. `NODE_BURST` allows half
         // of those events at once, and the other half takes 10 s at `NODE_RATE`.
         let mut events = poll_all_events(&mut announcer, start);
         assert_eq!(events.len(), 50);

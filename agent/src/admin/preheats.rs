@@ -46,6 +46,7 @@ pub(super) async fn handle(request: Request<Incoming>, preheats: &Arc<Preheats>)
         (Method::GET, Some(id)) => match preheats.status_of(id) {
             Some(status) => json_response(StatusCode::OK, &status),
             None if preheats.was_cancelled(id) => {
+                // The suffix tells `darter preheat` that the preheat was not lost in a restart.
                 let message = format!("{id} doesn't exists: {}", preheat::CANCELLED_MESSAGE_SUFFIX);
                 error_response(StatusCode::NOT_FOUND, &message)
             }

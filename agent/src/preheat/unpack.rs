@@ -45,7 +45,10 @@ pub(super) async fn plan(
 ) -> Result<ImagePlans, FetchError> {
     let task_for_digest = |digest| {
         let mut tasks = fetched_tasks.iter().map(|(task, _length)| *task);
-        tasks.find(|task| task.content() == Some(digest))
+        tasks.find(|task| {
+            let content_digest = task.content();
+            content_digest == Some(digest)
+        })
     };
     let mut plans = Vec::new();
     let mut first_error = None;
@@ -105,7 +108,8 @@ pub(super) async fn list_nodes_as_waiting(
 }
 
 /// Tells each node from [`list_nodes_as_waiting`] to carry out the plan for its platform, and waits
-/// for the nodes until `deadline`.
+/// for the nodes until `deadline`. If a member fails, `reports` is used to find the agent that has
+/// replaced it, which is then told in its place.
 ///
 /// # Errors
 /// Fails if a node has tried and failed. A node that cannot unpack at all, or has not finished by

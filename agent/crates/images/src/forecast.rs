@@ -44,7 +44,7 @@ pub struct PullRoute {
     pub policy: WhenRegistryDown,
     /// Whether the operator has listed the server as a trusted registry.
     pub is_trusted: bool,
-    /// Whether the configuration keeps the pull out of the swarm.
+    /// Whether the configuration makes the pull bypass the swarm.
     pub is_bypassed: bool,
     /// Whether this node has a credential provider for the repository. A new node is assumed to
     /// have the same.
@@ -361,6 +361,7 @@ impl OutagePull<'_> {
         let mut client_grantees = self.facts.grantees_with_credentials(&self.route.scope);
         client_grantees.retain(|grantee| !node_identity_grantees.contains(grantee));
         let short_lived_mark = FactValue::Text(SHORT_LIVED_PASSWORD_MARK.to_owned());
+        // `Subject::Access` is a grantee's grant for the whole repository.
         let is_short_lived = |grantee: &Grantee| {
             self.fact(Subject::Access(*grantee)).last_value.as_ref() == Some(&short_lived_mark)
         };
@@ -413,7 +414,8 @@ impl OutagePull<'_> {
             credentials: grantees.into_iter().map(credentials_of).collect(),
             // A pull needs the blobs too, which a grant for manifests does not cover.
             needs: RequiredGrant::Repository,
-            // A lasting grant for an index includes its platforms.
+            // A lasting grant for either of these counts, because one for an index includes its
+            // platforms.
             covering_image_manifests: vec![self.image.root, manifest],
         }
     }
@@ -429,6 +431,8 @@ fn resolve_tag_for_runtime(
     scope: &Scope,
     tag: &str,
 ) -> Result<Digest, OfflineGap> {
+    // A tag has two facts, because a registry may resolve it to one platform's manifest for the
+    // clients that accept no multi-platform index.
     let for_index_clients = facts.get(scope, &Subject::Tag(tag.to_owned()));
     let for_no_index_clients = facts.get(scope, &Subject::TagForNoIndexClients(tag.to_owned()));
     let accepts_every_index = |_manifest_type| true;

@@ -222,9 +222,9 @@ impl Authorizer {
         let has_timeout =
             !repository.allows_stale() && self.is_known_to_exist(repository, query.item);
         // A blob is checked with a GET of its first byte, because a registry may allow a HEAD to
-        // credentials that may only push. A manifest gets a HEAD, because a metered registry counts
-        // each GET of a manifest as a pull. A blob gets a HEAD too if the client is anonymous and
-        // the repository has just proved to be public.
+        // credentials that may only push. A HEAD suffices for an anonymous client if the repository
+        // has just served a blob's bytes anonymously. A manifest gets a HEAD, because a metered
+        // registry counts each GET of a manifest as a pull.
         let uses_get = !query.item.is_manifest
             && !self
                 .blob_grants
@@ -278,10 +278,11 @@ impl Authorizer {
         access_result
     }
 
-    /// Records that the repository has the item that a response describes. For an anonymous client,
-    /// callers also record this as of when the client's token was issued. That is the time of the
-    /// anonymous grant, which in an outage covers only the content that was known by then (see
-    /// `Principal::confirmation_times`).
+    /// Records that the repository has the item that a response describes.
+    ///
+    /// Callers do so for each of `Principal::confirmation_times`: the time of the request, and for
+    /// an anonymous client also the time at which its token was issued. The anonymous grant dates
+    /// from then, and in an outage covers only the content that was known by then.
     fn record_item_fact(
         &self,
         repository: &Repository,
@@ -313,8 +314,9 @@ impl Authorizer {
     }
 
     /// Records that the registry has served a client's request, and how the client had signed in.
-    /// During an outage, the agent asks the next client to sign in the same way. `image_digest` is
-    /// the digest of the served manifest, if the client may get a lasting grant for that image.
+    /// During an outage, the first is the client's grant, and the second tells the agent how to
+    /// ask clients to sign in. `image_digest` is the digest of the served manifest, if the client
+    /// may get a lasting grant for that image.
     pub(crate) fn record_served(
         &self,
         repository: &Repository,
@@ -346,12 +348,12 @@ impl Authorizer {
             .filter(|_| !matches!(principal.proof, IdentityProof::TokenFetchedElsewhere { .. }));
         // Until the client has proved that it may read blobs (see `blob_grants`), its grant covers
         // only manifests.
-        let content_class = needs_blob_check.then(|| MANIFESTS_ONLY_CLASS.to_owned());
+        let grant_restriction = needs_blob_check.then(|| MANIFESTS_ONLY_CLASS.to_owned());
         let image_digest = image_digest.filter(|_| !needs_blob_check);
         outage_grants.record_grant(
             repository,
             principal.identity,
-            content_class,
+            grant_restriction,
             image_digest,
             proved_at,
         );
@@ -587,6 +589,7 @@ impl Authorizer {
     ) -> Option<Instant> {
         let query = self.manifest_query(repository, request, digest);
         let mut cache = self.cache();
+        // The first lookup rules out a grant that has ended.
         cache.access_result(&query, Instant::now())?;
         cache.granted_at_even_if_ended(&query)
     }

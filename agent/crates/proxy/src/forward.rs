@@ -220,7 +220,8 @@ impl Forwarder {
         Ok((self.require_success(streamed)?, None))
     }
 
-    /// Returns the response for the client, as a failure if it has an error class.
+    /// Returns the response for the client, as a failure if it has an error class. A redirect by
+    /// itself has none, and so passes.
     pub(crate) fn require_success<B>(
         &self,
         upstream_response: UpstreamResponse<B>,

@@ -54,6 +54,7 @@ pub async fn configure(args: &ContainerdArgs) -> String {
     {
         // `--config` is absent exactly if `--undo` is given.
         None => unattended::undo(&configure_args),
+        // The Helm chart sets `crio_only`, unless its value `containerd` is `true`.
         Some(_) if args.crio_only && configure_args.runtime != RuntimeKind::Crio => {
             "this node does not run CRI-O, so it was left unchanged: to configure containerd too, \
              set containerd=true in the Helm chart"

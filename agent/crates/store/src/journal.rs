@@ -1,13 +1,12 @@
 //! The format of a blob's *journal*: the file that lists the blob's written pieces. A *record* is
 //! the entry for one piece, and contains its proof.
 //!
-//! A header stores the piece layout, and every piece has a fixed slot after it. A record is written
+//! A header stores the geometry, and every piece has a fixed slot after it. A record is written
 //! only once its piece has been written to the data file, so it always describes bytes that the
 //! kernel has already accepted. The piece and its record both survive `kill -9`. After a power cut
 //! either may be missing, and a piece that does not match its record is dropped. Each record has a
 //! checksum that also covers the task's id. A record therefore reads as missing if it is torn, was
-//! never written, or comes from the journal of another task. A release with a new format version
-//! must still decode each earlier version.
+//! never written, or comes from the journal of another task.
 //!
 //! This module only encodes and decodes. It does no I/O.
 
@@ -22,7 +21,8 @@ const MAGIC: [u8; 8] = *b"darterpj";
 /// the blob's whole length at startup.
 const SPARSE_MAGIC: [u8; 8] = *b"darterps";
 
-/// Incremented with every change of the format.
+/// Incremented with every change of the fields. A release that increments it must still decode
+/// each earlier version.
 const VERSION: u32 = 1;
 
 /// The checksum length. The checksum need not resist forgery, because no other Unix user can write
@@ -57,7 +57,7 @@ fn encode_header_with_magic(magic: [u8; 8], task: &TaskId, geometry: &Geometry) 
     append_checksum(task, geometry, fields.concat())
 }
 
-/// Decodes the piece layout from a header. Returns `None` if the header is torn, or belongs to
+/// Decodes the geometry from a header. Returns `None` if the header is torn, or belongs to
 /// another version or task.
 pub(super) fn read_header(task: &TaskId, bytes: &[u8]) -> Option<Geometry> {
     let bytes: &[u8; HEADER_BYTES] = bytes.get(..HEADER_BYTES)?.try_into().ok()?;

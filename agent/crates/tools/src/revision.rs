@@ -180,9 +180,9 @@ impl Revision {
     #[must_use]
     pub fn from_url(url: &Uri) -> Self {
         let parsed = url.to_string().parse().ok();
-        let path = parsed.and_then(|url| name::from_url(&url));
+        let file_name = parsed.and_then(|url| name::from_url(&url));
         let file = RevisionFile {
-            path: path.unwrap_or_else(|| "file".to_owned()),
+            path: file_name.unwrap_or_else(|| "file".to_owned()),
             url: url.clone(),
             size: None,
             digest: None,

@@ -33,10 +33,10 @@ use crate::plan::{PlanError, UnpackPlan};
 /// only once in this time.
 const NEW_PERIOD: Duration = Duration::from_secs(60);
 
-/// How long the agent waits for containerd to store a manifest and the image's configuration.
+/// How long the agent waits for containerd to store a manifest and the image's config blob.
 const PLAN_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// How often the agent checks whether containerd has stored a manifest or a configuration.
+/// How often the agent checks whether containerd has stored a manifest or a config blob.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// How long the home has to confirm an announcement. After that, this node tells all members.
@@ -45,8 +45,8 @@ const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a home tries to tell all members.
 const BROADCAST_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The number of manifests that are examined at once. Further ones wait in the channel of
-/// `subscribe_to_served_manifests`, which drops its oldest when it is full.
+/// The number of manifests for which `plan_if_new` and `announce` run at once. Further ones wait in
+/// the channel of `subscribe_to_served_manifests`, which drops its oldest when it is full.
 const EXAMINED_MANIFESTS_MAX: usize = 64;
 
 /// The number of announced images that are remembered. A forgotten one may be announced again.
@@ -90,7 +90,8 @@ impl Rollouts {
         self.queue_receiver.lock().await.recv().await
     }
 
-    /// Announces the new images that this node's containerd pulls.
+    /// Announces the new images that this node's containerd pulls. It starts from the manifests
+    /// that registries serve to any client of this agent, and waits for containerd to store each.
     pub(crate) async fn announce_runtime_pulls(&self) {
         if !self.repositories.unpacks_any() {
             return;
@@ -135,11 +136,11 @@ impl Rollouts {
         if age_in_containerd > NEW_PERIOD {
             return None;
         }
-        let content = &self.inventory.content;
+        let node_blobs = &self.inventory.content;
         let log_error = |error: &PlanError| log_skipped(&name, &error.to_string());
         let manifest = parse_image_manifest(
             manifest.manifest_type?,
-            &content.read_manifest_or_config(manifest).await?,
+            &node_blobs.read_manifest_or_config(manifest).await?,
         );
         let manifest = manifest.inspect_err(log_error).ok()?;
         let (digest, length) = UnpackPlan::config_digest_and_length(&manifest)
@@ -151,7 +152,7 @@ impl Rollouts {
             manifest_type: None,
         };
         self.wait_until_stored(config).await;
-        let config = content.read_manifest_or_config(config).await?;
+        let config = node_blobs.read_manifest_or_config(config).await?;
         // Only a trusted registry's repositories have a recorded name, and the task of a blob from
         // such a registry is named by the blob's digest alone.
         let task_of = |digest| Some(TaskId::blob(digest));
@@ -231,6 +232,7 @@ impl Rollouts {
 /// Parses a manifest that was served as `served_type`. If the manifest declares another type, the
 /// registry may not have checked its layers, and they could be those of another repository.
 fn parse_image_manifest(served_type: ManifestType, body: &[u8]) -> Result<Manifest, PlanError> {
+    // Only this first parser compares the two types. A plan needs the result of the second.
     ImageManifest::parse(media_type(served_type), body).ok_or(PlanError::NotAnImage)?;
     Manifest::parse(body).map_err(|_| PlanError::NotAnImage)
 }

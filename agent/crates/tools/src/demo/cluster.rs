@@ -71,7 +71,8 @@ pub struct LocalCluster {
 }
 
 impl LocalCluster {
-    /// Writes the agents' files and starts their processes. The agents get addresses in `subnet`.
+    /// Writes the agents' files and starts their processes. The agents get loopback addresses in
+    /// `subnet`.
     ///
     /// # Errors
     /// Fails if a file, a port or the binary is unavailable. [`LocalCluster::wait_until_ready`]

@@ -235,6 +235,7 @@ impl AgentProcess {
 
     /// Returns the body of a successful GET at the agent's admin port.
     async fn admin_get(&self, path: &str) -> anyhow::Result<Bytes> {
+        // `RegistryClient::request` works with any HTTP server.
         let tls = None;
         let client = RegistryClient::direct(self.addresses.admin, tls);
         let reply = client.request(Method::GET, path, HeaderMap::new()).await;
