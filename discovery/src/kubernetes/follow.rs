@@ -144,7 +144,8 @@ impl<K: SeedObject> Follower<K> {
             // For the backoff, even a normal end counts as a failure, so that a server that ends
             // each watch at once is not flooded. The delay is short after a watch that has
             // delivered a change or lasted for `STABLE_AFTER`, because that resets the backoff.
-            let backoff_delay = self.backoff.failed(rand::random());
+            let jitter = rand::random();
+            let backoff_delay = self.backoff.failed(jitter);
             let retry_after = match &ended {
                 Ok(()) => Duration::ZERO,
                 Err(failure) => {
@@ -167,8 +168,8 @@ impl<K: SeedObject> Follower<K> {
                 Ok(listed_version) => listed_version,
                 Err(failure) => {
                     tracing::debug!(%failure, "cannot relist the seed objects");
-                    // The server may have asked for a backoff. The next list waits for the longest
-                    // one that is honoured, which covers any such request.
+                    // The failure may have had a `Retry-After`. No such delay is honoured for
+                    // longer than `RETRY_AFTER_MAX`, so this wait is always long enough.
                     self.relist_at = Instant::now() + RETRY_AFTER_MAX;
                     known_version
                 }
@@ -322,6 +323,7 @@ impl<K: SeedObject> Follower<K> {
         let update = SourceUpdate {
             source: self.source,
             seeds: self.objects.seeds(),
+            // This says that the result is complete, so start-up need not wait for this source.
             all_queries_answered: true,
         };
         // The error means that the channel is closed. The free function `run` notices that, and

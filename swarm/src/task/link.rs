@@ -308,6 +308,7 @@ impl HomeLink {
     /// When to fail over unless the home shows a sign of life. Failover is cheap: the runs continue
     /// under the next home, and a response from this home makes it current again.
     fn failover_at(&self, timeouts: &SilenceEstimator) -> Option<Instant> {
+        // `SILENCE` is the shortest timeout. `timeouts` lengthens it on a busy network.
         Some(self.waiting_since()? + timeouts.timeout(self.home()?, times::SILENCE))
     }
 
@@ -336,7 +337,8 @@ impl HomeLink {
         self.is_homeless() || self.silent_at(timeouts).is_some_and(|at| now >= at)
     }
 
-    /// When [`Self::is_silent_or_homeless`] becomes true, unless a home responds.
+    /// When [`Self::is_silent_or_homeless`] becomes true, unless a home responds. Unlike the wait
+    /// of `failover_at`, this one does not start again with the next home.
     fn silent_at(&self, timeouts: &SilenceEstimator) -> Option<Instant> {
         let silence_timeout = self.home().map_or(times::SILENCE, |home| {
             timeouts.timeout(home, times::SILENCE)
@@ -453,6 +455,7 @@ impl Downloader {
 
     /// Sends the calls that are due.
     pub(super) fn drive_link(&mut self, now: Instant) {
+        // If this node has just been frozen, the home's response may be waiting unread.
         if self.may_judge_silence(now)
             && self
                 .link
@@ -522,6 +525,8 @@ impl Downloader {
             lease,
             pieces,
             release,
+            // This asks the home to pause all members' requests to the upstream. `Added` wraps a
+            // field that earlier releases lack.
             pause: Added(pause),
         };
         self.actions
@@ -594,6 +599,8 @@ impl Downloader {
     /// is allowed none. Without the limit, one slow node might take the leases for all layers of an
     /// image.
     pub(super) fn is_another_run_allowed(&self) -> bool {
+        // The node's limit is the highest of three: this pull's own, the current one for all pulls
+        // at this upstream, and the fixed `runs_per_node`.
         let runs_max = self
             .upstream_runs
             .concurrent_runs_max()
@@ -777,8 +784,7 @@ impl Downloader {
             lacking,
             urgent,
             can_fetch,
-            // `exchange::pull::task::registry` fills this in before the call is sent. `Added` wraps
-            // a field that earlier releases lack.
+            // `exchange::pull::task::registry` fills this in before the call is sent.
             registry: Added::default(),
         };
         self.actions

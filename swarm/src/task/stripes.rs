@@ -72,10 +72,10 @@ impl Downloader {
         // Every client waits for the blob's first piece. So if a neighbour other than the holders
         // offers that piece and it still has not arrived, it is taken from any holder after only
         // `SILENCE`.
-        let half_stall_timeout = self.stalled.timeout(&self.tuning) / 2;
+        let half_blame_timeout = self.stalled.timeout(&self.tuning) / 2;
         let is_first_and_offered_by_non_holder =
             |piece: &PieceIndex| piece.0 == 0 && self.pieces.offer_count(*piece) > stripe_count;
-        if let Some(piece) = self.first_awaited_piece(peer, wanted, half_stall_timeout, now) {
+        if let Some(piece) = self.first_awaited_piece(peer, wanted, half_blame_timeout, now) {
             return Some(piece);
         }
         if let Some(piece) = self.first_awaited_piece(peer, wanted, times::SILENCE, now)

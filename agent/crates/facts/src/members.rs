@@ -134,6 +134,8 @@ impl MemberClient {
         let Some(roster) = self.roster() else {
             return Vec::new();
         };
+        // Homes are ranked for a task id. Any 32 bytes can serve as one, so they need not come from
+        // SHA-256.
         let key = TaskId::blob(Digest::Sha256(blake3::hash(name.as_bytes()).into()));
         let all = roster.other_members.values().chain([&roster.me]);
         let ranked = rendezvous::rank_as_homes(&key, all.map(|member| (member.id, member.role)));

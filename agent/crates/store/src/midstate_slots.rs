@@ -1,6 +1,7 @@
 //! Reads and writes the records of midstates in a blob's journal. The module `midstates` defines
 //! their format. A *record* has the encoded midstates of one piece, and its *slot* is its fixed
-//! place in the journal. A record is *unsaved* while it is only in memory.
+//! place in the journal. A record is *unsaved* while it is only in memory, in the field `midstates`
+//! of `BlobFiles`.
 
 use std::collections::BTreeMap;
 use std::io;

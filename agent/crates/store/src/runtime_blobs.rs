@@ -14,9 +14,9 @@
 //! runtime deletes it.
 //!
 //! A task's id is usually just the blob's digest. It may also include an upstream that claims to
-//! have that digest (`TaskId::claimed`). A runtime blob is evicted only if its task has such an id.
-//! One file can have such a task for each upstream, so without eviction a client could add any
-//! number of them.
+//! have that digest (`TaskId::claimed`). Such a task becomes a runtime blob only by an offload.
+//! One file can have such a task for each upstream, so a client could add any number of them. They
+//! are therefore the only runtime blobs that are evicted, which leaves the runtime's file in place.
 //!
 //! Runtime blobs and the blobs in the files of held folders (`held_files`) are together called
 //! *external*. The *index* is the store's table of all blobs.
@@ -366,9 +366,15 @@ impl Store {
             if !may_offload() || proofs.len() != geometry.pieces() as usize {
                 return Err(StoreError::Gone);
             }
-            let midstates = cache_files.midstate_slots();
+            let encoded_midstates = cache_files.midstate_slots();
             let held_file_location = None;
-            self.write_external_journal(task, geometry, &proofs, &midstates, held_file_location)?;
+            self.write_external_journal(
+                task,
+                geometry,
+                &proofs,
+                &encoded_midstates,
+                held_file_location,
+            )?;
             directory.open_data_and_journal(CacheArea::External, task.digest())
         };
         // The check of the runtime's file may read all of it, so it runs without the disk lock.
@@ -381,7 +387,8 @@ impl Store {
                 .modified()
                 .is_ok_and(|at| (blob.created_at..=SystemTime::now()).contains(&at));
             let is_intact = |(piece, _): &(PieceIndex, PieceProof)| {
-                verify::check_on_disk(&files, *piece, |_| {}).is_ok()
+                let discard_chunk = |_: &[u8]| {};
+                verify::check_on_disk(&files, *piece, discard_chunk).is_ok()
             };
             if is_freshly_verified || proofs.iter().all(is_intact) {
                 Ok(Arc::new(files))
@@ -482,6 +489,7 @@ impl Store {
             blob.with_state(|state| state.area = CacheArea::Blobs);
             self.record_growth(blob.geometry().length());
             original.set_replaced();
+            // The next call of `blob.files()` then opens the copy.
             *open_files = Weak::new();
             drop(open_files);
             directory

@@ -83,10 +83,10 @@ impl Upstream {
             .map(Secret::new))
     }
 
-    /// Sends `request` without signing in. Despite this method's name, the request need not go to
-    /// the token service of `registry`: a probe may go to `registry` itself. Both servers may have
-    /// a certificate from the private CA of `registry`. If the request's extensions have an
-    /// [`Auth`], only the client certificate in that `Auth` is used.
+    /// Sends `request` to the token service of `registry` or, as for a probe, to `registry` itself,
+    /// and answers no challenge. Both servers may have a certificate from the private CA of
+    /// `registry`. If the request's extensions have an [`Auth`], only the client certificate in
+    /// that `Auth` is used.
     ///
     /// Redirects are followed on the same server. A redirect to another server is returned to the
     /// caller, with an absolute URL as its `Location`. `Cookie` and `Set-Cookie` are removed unless
