@@ -44,6 +44,7 @@ pub(crate) async fn agent_pods_of_node(node: &str) -> Result<Vec<Pod>, ApiError>
 fn is_on_lost_node(pod: &Pod, now: SystemTime) -> bool {
     match pod.state {
         PodState::NodeLost => true,
+        // The pod has a node, but no status from that node's kubelet yet.
         PodState::Assigned => age(pod.created, now) > KUBELET_REPORT_MAX,
         _ => false,
     }

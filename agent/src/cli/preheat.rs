@@ -125,8 +125,11 @@ pub async fn preheat(args: &PreheatArgs) -> anyhow::Result<()> {
             .map(|copies| format!(", and kept on {copies} of the nodes"));
         let kept = kept.unwrap_or_default();
         let what = shown_name(&args.what);
-        let size = ByteSize(status.done);
-        lines.insert(0, format!("{what} is in the {location}{kept}: {size}"));
+        let received_size = ByteSize(status.done);
+        lines.insert(
+            0,
+            format!("{what} is in the {location}{kept}: {received_size}"),
+        );
         // This node is always preheated, so a count of one means that no other node has matched.
         match args.nodes.as_ref().filter(|_| status.nodes <= 1) {
             Some(NodeSelector::Zone(zone)) => {
@@ -218,6 +221,7 @@ async fn build_request(args: &PreheatArgs) -> anyhow::Result<PreheatRequest> {
             bail!("{flag} applies to images only");
         }
     }
+    // This fails if `--include` or `--exclude` is given for anything but a model.
     let patterns = args.patterns.patterns(kind == PreheatKind::Model);
     let [include, exclude] = patterns
         .map_err(anyhow::Error::msg)?
@@ -441,6 +445,8 @@ async fn hub_authorization(
     let (_, agent_hub) = agent
         .request_json(Method::GET, "/api/v1/hub", &Value::Null)
         .await?;
+    // This drops the token, with a warning, if it may be meant for another hub. It fails if the
+    // user's `HF_ENDPOINT` is not known to lead to the agent's hub.
     let warning = settings
         .prepare_for_preheat(agent_hub["url"].as_str())
         .await;

@@ -32,8 +32,9 @@ pub(super) fn prepare_disk(context: &HoldContext, starting: &[HoldEntry]) {
 /// link is created. A pod in a namespace that was just added to the entry may already be waiting to
 /// mount its volume, and would otherwise get the old content.
 fn update_volume_links(context: &HoldContext, starting: &[HoldEntry]) -> io::Result<()> {
+    let current_list = context.status.entries();
     // This removes the links that no entry of the current list needs.
-    context.disk.retain_volumes(&context.status.entries())?;
+    context.disk.retain_volumes(&current_list)?;
     for entry in starting {
         // This deletes the mark that `remove` has left if the entry was unlisted before. It also
         // saves the settings that decide when the entry's old revisions are deleted.

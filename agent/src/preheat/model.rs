@@ -42,6 +42,8 @@ pub(crate) struct HubModel<'a> {
     /// hub.
     document_tasks: Option<HubDocuments>,
     hub_url: String,
+    /// The parsed `hf://` name. It has a repository, a branch, tag or commit (`revision`), and a
+    /// `path` that may select one file or folder of the repository.
     model: &'a Model,
     patterns: &'a FilePatterns,
 }

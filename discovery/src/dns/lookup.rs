@@ -30,8 +30,8 @@ const SRV_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// How many rounds in a row a name's SRV query may fail while the seeds from its last SRV records
 /// stay in use. After that, a round goes on to the next SRV name or to the A and AAAA records, and
-/// replaces the seeds with what it finds there. It does not do so sooner, because those seeds may
-/// have a port other than the gossip port.
+/// replaces the seeds with what it finds there. It does not do so sooner, because the last SRV
+/// records may name a port other than `DnsQuery::port`, which A and AAAA records are given.
 const SRV_FAILURES_MAX: u32 = 5;
 
 /// The limit on concurrent lookups of SRV targets whose addresses the SRV response did not include.

@@ -153,10 +153,10 @@ impl Downloader {
         };
         // Choose the first range that is long enough, or else the longest. `max_by_key` returns the
         // last of equal ones, hence the reversal.
-        let ranges = PieceRange::gather(self.pieces_to_request().iter())
+        let consecutive_ranges = PieceRange::gather(self.pieces_to_request().iter())
             .into_iter()
             .rev();
-        let mut run = ranges.max_by_key(|range| range.count.min(trial.piece_count))?;
+        let mut run = consecutive_ranges.max_by_key(|range| range.count.min(trial.piece_count))?;
         run.count = run.count.min(trial.piece_count);
         if !self.upstream_runs.can_start_regular_run(now) {
             return None;

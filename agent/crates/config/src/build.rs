@@ -9,6 +9,7 @@
 //! files and addresses that it names are not checked.
 //!
 //! A parameter `path` is the dotted path of a key, such as `proxy.tls`. `map` is a YAML mapping.
+//! Each function of `scalar` parses the text of one value, and is named after what it parses.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -284,6 +285,7 @@ fn read_node(
         reader.nullable_value_or_default("node.cluster_resolv_conf", scalar::file);
     let role = reader.value_or_default("node.role", scalar::role);
     let advertise = check::address_to_advertise(reader, listeners, has_peers);
+    // This is true if the settings leave it to the agent to detect its advertised address.
     let is_advertise_detected = check::is_advertise_detected(reader, listeners);
     let name = name.unwrap_or_else(host::name);
     let cluster = cluster?;

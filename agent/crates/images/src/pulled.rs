@@ -155,10 +155,9 @@ impl PulledRepository {
             };
             let is_recent_tag = name.tag().is_some() && is_recent(fact.confirmed_at);
             let image = self.locate(name, root, holdings, entries);
-            // `value` is `None` once the registry has withdrawn the tag or manifest. A withdrawn
-            // image is listed only if the nodes still have all blobs of one platform.
-            let is_in_use = fact.value().is_some() && (image.has_root || is_recent_tag);
-            if is_in_use || !image.complete_manifests.is_empty() {
+            let is_withdrawn = fact.value().is_none();
+            let has_complete_platform = !image.complete_manifests.is_empty();
+            if has_complete_platform || (!is_withdrawn && (image.has_root || is_recent_tag)) {
                 images.push(image);
             }
         }

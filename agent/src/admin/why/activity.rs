@@ -286,7 +286,8 @@ mod tests {
             ["1 x 404", "1 x no route"]
         );
         assert!(counts_and_messages("other.example/a:1").is_empty());
-        // Any success at the registry resolves the failure that concerns all of it.
+        // Any success at the registry resolves the failure that concerns all of it. Only a bypass
+        // would need a layer from the swarm to be resolved.
         let is_layer_from_swarm = false;
         log.record_success("r.example", is_layer_from_swarm);
         assert_eq!(counts_and_messages("r.example/b"), ["2 x 403"]);

@@ -100,7 +100,8 @@ pub(super) fn authority(request: &UpstreamRequest) -> &str {
         .map_or("", |authority| authority.as_str())
 }
 
-/// Returns the readable name of a file, without the secrets of its URL.
+/// Returns the host and path of the request's URL, without secrets. For a file, that is its
+/// readable name.
 pub(super) fn file_name(request: &UpstreamRequest) -> String {
     let host = request.url.host().unwrap_or_default();
     redact(format_args!("{host}{}", request.url.path()))
@@ -507,6 +508,7 @@ mod tests {
                 ["library/app", "r/library/app"]
             );
         }
+        // This registry has a path prefix, in which `redact` takes what follows `/t/` for a token.
         pull_client.request.url = "https://r/t/s3cret/v2/t/app/manifests/1".parse().unwrap();
         assert_eq!(
             short_and_full_name(&pull_client.request)[0],

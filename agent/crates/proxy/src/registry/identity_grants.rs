@@ -50,7 +50,8 @@ const WITNESS_DELAYS_MS: [u64; 6] = [0, 250, 750, 2000, 6000, 20_000];
 /// Starts a check of the identity's access to a manifest that a client on this node has just got
 /// with credentials.
 pub(super) fn check_after_pull(request: &RegistryRequest<'_>, manifest: Digest) {
-    // The parenthesis keeps the name of a `ClusterJob` distinct from all image tags.
+    // A `ClusterJob` poses as an image tag, because a tag's home already lets only one member at a
+    // time ask the registry. The parenthesis keeps the job's name distinct from all real tags.
     let job_name = format!("(node identity) {manifest}");
     let recently_started = &request.state.started_identity_checks;
     if let Some(check) = IdentityCheck::new(request, &job_name, Some(manifest))
@@ -165,8 +166,7 @@ impl IdentityCheck {
         }
         let mut bare_request = UpstreamRequest::new(client_request.url().clone(), HeaderMap::new());
         bare_request.auth.certificate = client_request.upstream_request.auth.certificate;
-        // A `ClusterJob` poses as an image tag, because a tag's home already lets only one member
-        // at a time ask the registry.
+        // The job poses as an image tag, so it is claimed at that tag's homes.
         let tag_homes = request.state.tags.homes.clone();
         Some(Self {
             authorizer: request.services.authorizer.clone(),
@@ -235,8 +235,8 @@ impl IdentityCheck {
                 // check of another manifest may have recorded it.
                 Some(_) if self.manifest.is_some() && subject.granted_image().is_none() => false,
                 Some(_) => fact.confirmed_at > started_at.minus(interval),
-                // A refusal counts only briefly, because the operator may be about to give the role
-                // its permission.
+                // A refusal is recorded as a withdrawal. It counts only briefly, because the
+                // operator may be about to give the role its permission.
                 None => {
                     fact.withdrawn_at
                         > started_at.minus(interval.min(REFUSED_IDENTITY_CHECK_INTERVAL))
