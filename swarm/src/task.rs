@@ -103,6 +103,7 @@ pub struct Downloader {
     upstream_runs: UpstreamRuns,
     turn_requests: TurnRequests,
     readers: Readers,
+    /// The pieces for which readers still wait although a peer offers them.
     stalled: StalledPieces,
     /// The state of the trial that compares the upstream's rate with the peers'.
     trial: TrialState,
@@ -210,8 +211,8 @@ impl Downloader {
     /// that a client needs. The reader of a large file uses them to start later parts early.
     #[must_use]
     pub fn extra_runs_max(&self) -> usize {
-        // The following flag is set when the upstream's rate limits have brought this node down to
-        // one run.
+        // `advice` is what this node has learnt about the upstream from all of its pulls. The flag
+        // is set when the upstream's rate limits have brought this node down to one run.
         if self.upstream_runs.advice.is_limited_to_one_run {
             0
         } else {
@@ -385,9 +386,8 @@ impl Downloader {
                 .apply_lease_state((home, lease), response.lease);
             self.actions.extend(stop_actions);
             if is_current_home && response.lease == LeaseState::Over {
-                // Ask for the next run. For a partial read, `is_due_at_once` keeps that call from
-                // being postponed, even by the minimum interval between calls about an urgent
-                // piece.
+                // Ask for the next run. Calls about an urgent piece normally keep a minimum
+                // interval. In a partial read, `is_due_at_once` exempts this call from it.
                 self.link.schedule_pull_piece(now);
                 self.link.pull_piece_calls.is_due_at_once |= self.is_partial_read();
             }
@@ -461,6 +461,7 @@ impl Downloader {
                 .silence_timeouts
                 .record_gap(peer, now.saturating_duration_since(gap_start), now)
         {
+            // `record_gap` has returned true, so the timeout of any neighbour may have changed.
             for (peer, neighbour) in &mut self.neighbours {
                 neighbour.set_silence_timeout(self.silence_timeouts.timeout(*peer, times::SILENCE));
             }
@@ -506,9 +507,9 @@ impl Downloader {
         self.advance(now);
     }
 
-    /// Handles a completed upload to a neighbour. The node starts no further run while pieces from
-    /// the upstream have long waited for a neighbour to download them, so an upload may allow the
-    /// next run.
+    /// Handles a completed upload to a neighbour, which may allow the next run. The node starts no
+    /// further run while pieces that it has fetched from the upstream have gone for long without
+    /// any neighbour downloading them.
     pub fn handle_uploaded(&mut self, pieces: PieceRange, now: Instant) {
         for piece in pieces.iter() {
             self.upstream_runs.record_upload(piece);

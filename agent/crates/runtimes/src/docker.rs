@@ -65,8 +65,8 @@ pub(super) fn plan(setup: &RuntimeSetup<'_>) -> anyhow::Result<RuntimePlan> {
         let cause = proxy::cause_from_no_proxy_list(setup, DAEMON_JSON, &no_proxy.value);
         plan.likely_test_failure_causes.extend(cause);
     }
-    let extra_lines = http_proxy_lines(setup, &unit, &daemon_json, &plain_http, &mut plan);
-    proxy::add_drop_in(setup, SERVICE, &unit, &extra_lines, &mut plan)?;
+    let http_proxy_lines = http_proxy_lines(setup, &unit, &daemon_json, &plain_http, &mut plan);
+    proxy::add_drop_in(setup, SERVICE, &unit, &http_proxy_lines, &mut plan)?;
     if let Some(identity) = &config.hijack.identity {
         let certificate = read_certificate(&identity.cert_file)?;
         for directory_name in proxy::folder_names_needing_ca(config, &registries) {
@@ -225,8 +225,8 @@ fn trust_agent_ca(
     plan: &mut RuntimePlan,
 ) -> anyhow::Result<()> {
     let certs_dir = Path::new(CERTS_DIR);
-    let fallback_folders = &[];
-    let hosts = HostsConfig::find(root, certs_dir, fallback_folders, name)?;
+    let no_fallback_folders = &[];
+    let hosts = HostsConfig::find(root, certs_dir, no_fallback_folders, name)?;
     let cert_path = certs_dir.join(name).join(AGENT_CERT_FILE);
     plan.files.push(DesiredFile::wholly_owned(
         &cert_path,
@@ -243,8 +243,9 @@ fn trust_agent_ca(
         ));
     }
     let mut document = hosts.document;
-    // No `hosts.toml` is needed if none applies and there are no certificates to inherit from
-    // `_default`.
+    // Without a `hosts.toml`, `document` is derived from the certificate files. A new `hosts.toml`
+    // is then needed only to keep the certificates inherited from `_default`, which docker does not
+    // read for a registry that has its own directory.
     if !hosts.is_from_toml && (!is_inherited || document.is_empty()) {
         return Ok(());
     }

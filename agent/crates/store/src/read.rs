@@ -2,7 +2,7 @@
 //!
 //! These rules decide which bytes a reader sees:
 //!
-//! - A piece that has matched the digest in its proof is available as soon as it is stored.
+//! - A piece that has matched the hash in its proof is available as soon as it is stored.
 //! - Bytes that this node fetches from the upstream are available as they arrive
 //!   ([`BlobReader::stream_unverified`]). Waiting for their piece would prove nothing, because only
 //!   the digest of the complete blob can verify them. Before the reader continues, they are
@@ -57,7 +57,8 @@ pub struct BlobReader {
     is_shortened: bool,
     /// The bytes just before `offset` that were streamed before their piece was stored.
     unverified_chunks: Vec<Bytes>,
-    /// How many pieces the blob had dropped as corrupt when the reader was created.
+    /// How many pieces the blob had *lost*, which means dropped as corrupt, when the reader was
+    /// created.
     lost_piece_count_at_start: u64,
 }
 
@@ -124,9 +125,10 @@ impl BlobReader {
         }
         let offset = self.offset;
         let end = if self.starts_at_first_byte {
-            // The caller takes over the hash state, so the read ends at the piece boundary that the
-            // hashing has reached. `wait_until_hashed_up_to` returns `None` at once unless the blob
-            // is truncated.
+            // The store hashes the pieces in order to check the blob's digest. The caller continues
+            // from that hash state, so the read ends at the piece boundary that the hashing has
+            // reached. `wait_until_hashed_up_to` returns `None` at once unless the blob is
+            // truncated.
             self.blob
                 .wait_until_hashed_up_to(offset, self.lost_piece_count_at_start)
                 .await?
@@ -370,8 +372,8 @@ impl BlobReader {
     }
 
     /// Checks whether `piece` may be served now, and records the reader's position in the blob's
-    /// state. If it may, returns the number of *lost* pieces, which the blob has dropped as
-    /// corrupt. Returns `None` if the reader must wait.
+    /// state. If it may, returns how many pieces the blob has lost so far. Returns `None` if the
+    /// reader must wait.
     fn lost_piece_count_if_readable(&self, piece: PieceIndex) -> Result<Option<u64>, StoreError> {
         let verify_before_stream = self.blob.context.settings.verify_before_stream;
         self.blob.with_state(|state| {
@@ -383,8 +385,8 @@ impl BlobReader {
                 return Ok(Some(state.lost_piece_count()));
             }
             state.ensure_usable()?;
-            // A transient blob has one reader that reads all of it, and frees the pieces that this
-            // one reader has passed (see `stream_only`). Another reader comes too late for them.
+            // A transient blob frees the pieces that its one reader of the whole blob has passed
+            // (see `stream_only`). Any other reader comes too late for those pieces.
             if piece < state.freed_before {
                 return Err(StoreError::BlobIsTransient);
             }

@@ -87,8 +87,8 @@ impl OutcomeResolver {
             .collect();
 
         let (mut request, mut outcome) = self.run_failover(direct_request, via_cache).await;
-        // After a refusal, the adapter may try once more with a new password, or without any
-        // password.
+        // If the upstream has refused a password of the node, the adapter may try once more with a
+        // new password, or without any.
         let alternative = match &outcome {
             Err(failure) => self
                 .adapters
@@ -190,8 +190,8 @@ impl OutcomeResolver {
             .spawn(timeout(LATE_ATTEMPT_TIMEOUT, finished).map(drop));
     }
 
-    /// Opens what an upstream has described. After a failure, the adapter's `learn` updates grants
-    /// and facts.
+    /// Opens what an upstream has described, unless the description is a complete reply already.
+    /// After a failure, the adapter's `learn` updates grants and facts.
     async fn open(
         &self,
         request: &ClientRequest,

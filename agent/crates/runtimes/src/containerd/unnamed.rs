@@ -32,7 +32,7 @@ use crate::upstream::{self, agent_entry};
 /// Paths that show that a host has dockerd.
 const DOCKER_PATHS: [&str; 2] = ["/run/docker.sock", "/var/lib/docker"];
 
-/// The advice for a registry that is left out.
+/// The advice for a registry that is *left out*: containerd is not pointed at the agent for it.
 const HOW_TO_SHARE: &str = "To share its images, list it in the agent's `registries` (the chart's \
     config.registries), with the settings `client` (a client certificate) or `insecure_http` if it \
     needs them";
@@ -51,6 +51,7 @@ pub(super) fn plan(
     let agent_url = setup.agent_url();
     let mut default_settings = find_default_settings(setup, lookup)?;
     let default_hosts_file = default_settings.folder.join(HOSTS_FILE);
+    // This fails if k3s or RKE2 has put its own peer-to-peer mirror into the settings.
     rancher::check_no_embedded_mirror(&default_settings)?;
     if let Some(problem) = problem_with_default(&default_settings, &agent_url) {
         // Without named registries, nothing at all would use the agent.
@@ -147,10 +148,10 @@ fn find_default_settings(
     let may_use_last = |last_folder: &Path| {
         // `next_steps` is set if the operator must act before containerd reads the directories in
         // `lookup`.
-        let source_folder = settings.source_folder.as_deref();
+        let existing_default = settings.source_folder.as_deref();
         lookup.next_steps.is_none()
             && !has_docker
-            && source_folder.is_none_or(|source_folder| source_folder.parent() == Some(last_folder))
+            && existing_default.is_none_or(|folder| folder.parent() == Some(last_folder))
     };
     match lookup.folders.last() {
         Some(last_folder) if may_use_last(last_folder) => {
@@ -164,6 +165,7 @@ fn find_default_settings(
 fn problem_with_default(settings: &HostsConfig, agent_url: &str) -> Option<Problem> {
     let source_folder = settings.source_folder.as_deref()?;
     let file = source_folder.join(HOSTS_FILE);
+    // Without a `hosts.toml`, `document` is derived from the certificate files in the directory.
     if !settings.is_from_toml && !settings.document.is_empty() {
         return Some(Problem::new(
             format!(

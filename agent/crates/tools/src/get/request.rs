@@ -142,7 +142,7 @@ impl FetchRoute<'_> {
                     .request_with_retries(&Method::GET, url, headers)
                     .await
                 {
-                    Ok(followed) => Ok(followed.response),
+                    Ok(after_redirects) => Ok(after_redirects.response),
                     Err(error) => Err(AttemptError::Broken(explain(&error))),
                 };
             }

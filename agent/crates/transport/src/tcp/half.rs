@@ -116,8 +116,8 @@ impl TcpSendHalf {
     /// Sends `buffers`, then ends the direction if `is_last` is set. Bytes are removed from
     /// `buffers` as the connection accepts them, so a cancelled call leaves the unsent ones there.
     ///
-    /// If `poll_keep_alives` is set, this also reads the peer's keep-alives from the connection. So
-    /// it may be set only if no other tokio task is reading.
+    /// If `poll_keep_alives` is set, this also reads the peer's keep-alives and other control
+    /// messages from the connection. So it may be set only if no other tokio task is reading.
     pub(crate) async fn write(
         &mut self,
         buffers: &mut [Bytes],
