@@ -122,7 +122,7 @@ impl Home {
         })
     }
 
-    /// Answers a call.
+    /// Answers a call. Most calls are about a task. `AskTag` and `TellTag` read and update `tags`.
     pub fn answer(&mut self, from: NodeId, call: Call, now: Instant) -> Reply {
         let result = match call {
             Call::Register(request) => self.register(from, request, now).map(Reply::Registered),
@@ -352,6 +352,7 @@ impl Home {
             self.handle_stall(now);
         }
         if lateness >= times::PULSE {
+            // This process may have missed signs of life, so every watched member counts as alive.
             self.next_pulse_at = Some(now + times::PULSE);
             for member in self.members_to_watch(now) {
                 self.handle_alive(member, now);
@@ -365,8 +366,9 @@ impl Home {
         }
     }
 
-    /// Handles a long stall of this process. Members have moved to other homes in the meantime, and
-    /// hold leases that this home does not know.
+    /// Drops all leases after a long stall of this process, and defers new ones until the members
+    /// have had time to register again. They have moved to other homes in the meantime, and hold
+    /// leases that this home does not know.
     fn handle_stall(&mut self, now: Instant) {
         for swarm in self.tasks.values_mut() {
             swarm.handle_stall(now);

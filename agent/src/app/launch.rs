@@ -46,6 +46,7 @@ pub async fn run(args: &AgentArgs, socket_activated: InheritedListeners) -> anyh
     let hold_watch =
         config_map.map(|_| HoldWatch::new(&args.config, args.pod.pod_checksum.clone()));
     let config = load_config(&args.config);
+    // The files with certificates, keys and secrets are polled for changes too.
     let credential_files = config.iter().flat_map(Config::credential_files).collect();
     let credential_watch = CredentialWatch::new(credential_files).await;
     // An agent and its successor meet at a Unix socket in this directory.
@@ -83,6 +84,7 @@ pub async fn run(args: &AgentArgs, socket_activated: InheritedListeners) -> anyh
             (agent, has_taken_over)
         }
     };
+    // This is the socket for this agent's own successor.
     let hot_restart_socket = HotRestartSocket::bind(socket_directory);
     agent.serve();
     notify::report(ServiceState::Ready);
@@ -221,11 +223,13 @@ async fn take_over(
         .await?
         .with_listeners_for(&setup.config)?;
     predecessor.send_step(Step::Prepared).await?;
+    // The predecessor stops accepting clients, leaves the cluster and unlocks the cache.
     predecessor.expect_step(Step::Released).await?;
     let agent = start(&setup, &inheritance).await?;
     agent.wait_briefly_for_members().await;
     predecessor.send_step(Step::Started).await?;
     predecessor.expect_step(Step::Retired).await?;
+    // A predecessor that stays as a standby closes the listeners that this agent does not use.
     predecessor.send_listener_addresses(&inheritance).await;
     Ok(agent)
 }

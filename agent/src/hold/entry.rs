@@ -51,10 +51,10 @@ pub(super) struct HeldEntry {
     entry: HoldEntry,
     record: HoldRecord,
     state: EntryState,
-    /// Whether the agent has, since its start, listed the files of the commit in `record`, and got
-    /// all of that commit's documents. The *documents* are the model hub's listing and
-    /// descriptions, which clients need in an outage. A record that an earlier release of darter
-    /// has written may lack some files and documents.
+    /// Whether the agent has, since its start, listed the files of the commit in `record`, and
+    /// missed none of that commit's documents through an outage or a rate limit. The *documents*
+    /// are the model hub's listing and descriptions, which clients need in an outage. The saved
+    /// record alone is not enough: one from an earlier release may lack files and documents.
     has_checked_listing: bool,
 }
 
@@ -212,8 +212,8 @@ impl HeldEntry {
         let fetched = fetched.unwrap_or_else(|_| Err("it has timed out".to_owned().into()));
         let has_new_upstream_revision = match &record.commit {
             Some(_) => record.commit != self.record.commit,
-            // Without a commit, a download that has begun is taken as the sign of a new revision. A
-            // file without a task is the exception. The swarm does not share such a file, so it is
+            // Without a commit, a download that has begun is taken as the sign of a new revision.
+            // The exception is a file that the swarm does not share, whose `task` is `None`. It is
             // downloaded even if it is unchanged.
             None => {
                 progress.total_bytes.load(Ordering::Relaxed) > 0
@@ -338,13 +338,15 @@ impl HeldEntry {
         self.mark_held_on_disk().await?;
         let name = &self.entry.name;
         let source = self.entry.parsed_source()?;
-        let (mut job, digest) = context
+        let (mut job, image_digest) = context
             .build_preheat_job(&self.entry, &source, &stale_responses)
             .await?;
         if !self.entry.wants_held_folder {
+            // The client then keeps to the entry's quota of the cache. For cached content of the
+            // last revision, it only has the upstream check the credentials.
             cached::configure_client(context, name, &mut job.client, &self.record.pinned_tasks);
         }
-        record.commit = digest.map(hex_digits);
+        record.commit = image_digest.map(hex_digits);
         // A model always has a hub here, because `build_preheat_job` fails without one.
         match (&source, &context.preheats.hub) {
             (HoldSource::Model(model), Some(hub)) => {
@@ -360,6 +362,8 @@ impl HeldEntry {
                 record.clone_from(&self.record);
             }
             (HoldSource::File(url), _) if self.entry.wants_held_folder => {
+                // A resumption lets a fetch skip the files of its commit that are complete already.
+                // `folder::fetch` needs one, although this file has no commit.
                 let resumption =
                     Resumption::load(context, name, progress, &self.record, record).await?;
                 let mut download = Download::new(context, name, &job.client, progress).await?;

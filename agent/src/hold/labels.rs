@@ -51,8 +51,8 @@ impl NodeLabels {
         }
     }
 
-    /// Returns whether a selector matches this node. No selector matches a seed, which is an agent
-    /// that only stores blobs for the others and runs no workloads.
+    /// Returns whether a selector matches this node. A seed is never selected, because it only
+    /// stores blobs for the others and runs no workloads.
     pub(super) async fn is_node_selected(&self, selector: &LabelSelector) -> Result<bool, String> {
         if self.is_seed {
             return Ok(false);

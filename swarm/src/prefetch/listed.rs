@@ -38,7 +38,8 @@ pub(super) struct ListedManifest<C, T> {
     pub(super) last_used: Instant,
     /// The client's peak number of concurrent requests.
     pub(super) peak_open_requests: usize,
-    /// The time since which the client could have sent another request ([`Self::has_free_slot`]).
+    /// When the end of a request left the client a free slot ([`Self::has_free_slot`]) that it has
+    /// not used since.
     pub(super) slot_free_since: Option<Instant>,
 }
 
@@ -63,7 +64,8 @@ pub(super) struct ListedLayer {
     /// time, unless that request skips this layer.
     pub(super) has_tried_prefetch: bool,
     /// The bytes that cancelled prefetches of the layer have fetched, and the time of the last
-    /// cancellation.
+    /// cancellation. They are reported as wasted only after a delay, because the client may still
+    /// request the layer.
     pub(super) wasted_bytes_and_time: Option<(u64, Instant)>,
 }
 
@@ -186,7 +188,8 @@ impl<C, T> ListedManifest<C, T> {
     }
 
     /// Returns the index from which the client is expected to request every layer, or `None` if its
-    /// requests allow no prediction yet.
+    /// requests allow no prediction yet. A prediction takes `CONSECUTIVE_LAYERS_MIN` requested
+    /// layers, which need to be adjacent only with `RequestOrder::Manifest`.
     fn expected_from(&self) -> Option<usize> {
         let is_requested = |layer: &ListedLayer| layer.requested;
         match self.order {

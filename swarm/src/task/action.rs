@@ -109,7 +109,7 @@ pub enum Action {
     CountFallback(UpstreamFallbackReason),
 }
 
-/// The reason for falling back to the upstream.
+/// The reason why a pull fetches from the upstream instead of waiting for other members.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum UpstreamFallbackReason {
     /// No home responds, and no neighbour offers the piece that a reader waits for.

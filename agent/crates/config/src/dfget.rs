@@ -86,7 +86,8 @@ impl DfgetConfig {
             config.file_rate_limit = rate(&mut reader, map, "localLimit");
             config.min_rate = rate(&mut reader, map, "minRate");
             config.total_rate_limit = rate(&mut reader, map, "totalLimit");
-            config.work_home = reader.field(map, ROOT_KEY_PATH, "workHome", scalar::file);
+            let parse_path = scalar::file;
+            config.work_home = reader.field(map, ROOT_KEY_PATH, "workHome", parse_path);
         }
         let problems = reader.problems;
         let notes = if problems.is_empty() {

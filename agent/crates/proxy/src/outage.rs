@@ -54,8 +54,8 @@ pub(crate) struct RouteInfo {
     /// The root (`/v2/`) of the client's *fallback*. That is the registry behind a pull-through
     /// cache, to which the client turns by itself after an error.
     pub(crate) client_fallback_registry: Option<ProbeTarget>,
-    /// The requested tag at the fallback. The tag may point to a newer image there than in a stale
-    /// response.
+    /// The requested tag at the fallback. It is probed before a stale response is served, because
+    /// the tag may point to a newer image there.
     pub(crate) fallback_tag: Option<ProbeTarget>,
     /// Whether the operator has listed the upstream in the configuration. The name of an unlisted
     /// upstream may be a typing mistake. Its outage is therefore shown to the operator only if the

@@ -11,8 +11,8 @@
 //! | a delegation | `Authorization`: the owner's prefix, followed by the password if there is one |
 //! | a client certificate | `darter-client-certificate`: its ID in hexadecimal |
 //!
-//! The *owner* of a delegation is the party on whose behalf the agent signs in. Its *password* is
-//! the whole value of a Basic `Authorization` header, and so includes the user name.
+//! The *owner* of a delegation is the party on whose behalf the agent signs in. A delegation's
+//! *password* is the whole value of a Basic `Authorization` header, and so includes the user name.
 
 use std::borrow::Cow;
 

@@ -34,8 +34,8 @@ pub(super) struct Integrity {
     /// The tasks that have failed their digest check, with what members had signed about their
     /// pieces.
     distrusted: Mutex<BTreeMap<TaskId, Vec<SignedPieceStatement>>>,
-    /// Held while this node tells all members of wrong pieces, so that many reports at once cannot
-    /// flood them.
+    /// Locked while this node tells all members about wrong pieces, so that many reports at once
+    /// cannot flood them.
     broadcast_lock: tokio::sync::Mutex<()>,
 }
 
@@ -50,8 +50,8 @@ impl Integrity {
     }
 
     /// Makes this node refuse a client that resumes its download of a task at any byte offset up to
-    /// `resume_offset_max`. Unlike `wrong_bytes::report_wrong_bytes`, this tells no other member
-    /// and writes no file.
+    /// `resume_offset_max`, the furthest that a client can have read in the wrong copy. Unlike
+    /// `wrong_bytes::report_wrong_bytes`, this tells no other member and writes no file.
     pub(super) fn refuse_resume_up_to(&self, task: TaskId, resume_offset_max: u64, now: Instant) {
         self.damage_log.record(task, resume_offset_max, now);
     }

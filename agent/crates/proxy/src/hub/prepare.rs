@@ -1,6 +1,6 @@
 //! Prepares for an outage of a model hub. Once a client downloads a file of some commit, the agent
-//! gets the listing of that commit's files, and the hub's description of the commit. Many clients
-//! request neither, but stale responses are derived from both.
+//! gets the listing of that commit's files, and the hub's JSON description of the model at that
+//! commit. Many clients request neither, but stale responses are derived from both.
 //!
 //! The listing and the description come from the cluster, or else from the hub with the client's
 //! credentials. Each page of the listing, and the description, is a *document*: a response whose

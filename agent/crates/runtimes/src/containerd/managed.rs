@@ -108,6 +108,8 @@ fn add_bypass_causes(
                 plan.likely_test_failure_causes
                     .push(LikelyCause::for_registries(&[host], problem));
             } else if setup.includes_unnamed_registries {
+                // The operator wants all registries to pull through the agent, but has not named
+                // this one.
                 plan.notes.push(format!(
                     "left out: {host} will not pull through the agent, because {problem}"
                 ));
