@@ -40,6 +40,7 @@ pub(super) async fn fetch(
         .total_bytes
         .store(revision.total_known_bytes(), Ordering::Relaxed);
     let entry_name = download.entry_name.to_owned();
+    // This also reserves the disk space for `lacking_bytes`.
     context
         .run_disk_work(move |disk| disk.begin_revision(&entry_name, lacking_bytes))
         .await?;
@@ -78,6 +79,7 @@ pub(super) async fn store_hub_documents(
             length: bytes.len() as u64,
             sha256: None,
             task: Some(task),
+            // `false` is for a file whose changes show only if it is downloaded again.
             has_version: true,
         };
         // `replace_documents` has saved a hash beside the document's file. This call checks the

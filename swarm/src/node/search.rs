@@ -68,8 +68,8 @@ struct RunningSearch {
 struct RecentSearch {
     /// Until this time, the result is trusted and no new search begins.
     valid_until: Instant,
-    /// Until this time, a member counts as fetching the task from the registry. A search preceded
-    /// its lease, so no further search is needed meanwhile.
+    /// Until this time, a member counts as fetching the task from the registry. A search began
+    /// before that fetch was recorded, so no further search is needed meanwhile.
     fetching_until: Instant,
     /// The number of finished searches for the task since the members last changed. Each result
     /// stays valid twice as long as the one before, up to `times::FORGET_AFTER`. So a task that no
@@ -82,7 +82,7 @@ struct RecentSearch {
 
 impl Searches {
     /// Whether a search for `task` may begin: none is running, no earlier result is still trusted,
-    /// and neither `RUNNING_MAX` nor `TASKS_MAX` would be exceeded.
+    /// and there is room for it. `TASKS_MAX`, a home's limit on tasks, also limits `recent`.
     pub(super) fn may_begin(&self, task: &TaskId, now: Instant) -> bool {
         let needs_new_search = |recent: &RecentSearch| {
             recent.is_outdated || now >= recent.valid_until.max(recent.fetching_until)

@@ -47,7 +47,8 @@ impl BlobCopies<'_> {
         self.content_store.has_any_piece(task)
     }
 
-    /// Returns whether this node has all of a task.
+    /// Returns whether this node's cache has every piece of a task. The task's digest may not have
+    /// been checked yet.
     #[must_use]
     pub fn is_complete(&self, task: TaskId, length: u64) -> bool {
         self.content_store.is_complete(task, length)
@@ -65,6 +66,7 @@ impl BlobCopies<'_> {
     ) -> Vec<OtherCopy> {
         // Trusted registries and the runtime's blobs use the task that the digest alone names.
         let digest_only_task = content.digest_only_task();
+        // Unlike `is_complete`, `has_all` also looks in the runtime's store.
         let has_digest_only_task = self.content_store.has_all(&[content]).await;
         let mut copies = Vec::new();
         let mut add = |task: TaskId, is_from_same_registry: bool| {

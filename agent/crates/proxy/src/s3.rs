@@ -172,6 +172,8 @@ impl S3Request<'_> {
             let forwarder = &self.services.forwarder;
             return forwarder.forward(client_request, not_a_miss).await;
         }
+        // `None` means that the agent does not understand the signature. An anonymous request has
+        // `Some`, with the empty signer.
         let signature = Signature::parse(client_request.url(), client_request.headers());
         if client_request.method == Method::HEAD {
             return self.forward_head(signature).await;
@@ -247,7 +249,8 @@ impl S3Request<'_> {
             _ => RANGE_BYTES_MAX,
         };
         let mut known_object = self.state.objects.get(upstream_request, signer);
-        // A short range is cheap to fetch from the store, so no note is read for it first.
+        // A short range, of up to `range::SHORT_RANGES_BYTES_MAX`, is cheap to fetch from the
+        // store, so no note is read for it first.
         let is_long = !RangeRequest::One(spec).is_short();
         let relies_on_note = is_long && known_object.is_none();
         if relies_on_note {
@@ -331,7 +334,6 @@ impl S3Request<'_> {
             return None;
         }
         let name = versionless_id(&self.client_request.upstream_request, signer);
-        // Without a new text, `note` only reads.
         let no_new_text = None;
         let (text, ..) = self.services.blobs.clone().note(name, no_new_text).await;
         postcard::from_bytes(&text).ok()
@@ -390,8 +392,9 @@ impl S3Request<'_> {
     async fn open_range(&self, signer: &str, object: ObjectVersion, range: Range<u64>) -> Outcome {
         let client_request = self.client_request;
         let task = object.task(client_request.url(), Some(&range));
-        // The task is only this range of the object. The signature covers `Range`, so the pull must
-        // send the client's headers unchanged, and can fetch the range only as a whole.
+        // The task is only this range of the object, and `part` says where it lies in the object.
+        // The signature covers `Range`, so the pull must send the client's headers unchanged, and
+        // can fetch the range only as a whole.
         let upstream_request = UpstreamRequest {
             version: Some(FileVersion::ETag(object.etag)),
             part: Some(FilePart {

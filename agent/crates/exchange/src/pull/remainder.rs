@@ -38,7 +38,8 @@ pub(super) async fn from_upstream(
             let TaskRead::Blob(request) = read else {
                 return Err(PullError::Stopping);
             };
-            uncached::open(&pulls, &request, Download::new(&pulls.context.limits)).await
+            let download_state = Download::new(&pulls.context.limits);
+            uncached::open(&pulls, &request, download_state).await
         }
         .boxed()
     };
@@ -56,7 +57,8 @@ pub(super) async fn open(
     is_verified: bool,
     open_at_supplier: impl Fn(TaskRead) -> BoxFuture<'static, Result<BlobStream, PullError>>,
 ) -> Result<BlobStream, PullError> {
-    // A file of unknown length can only be read from its start.
+    // `read` is repeated from its start if nothing has been delivered, or if it is for a file of
+    // unknown length, which can be read in no other way.
     if delivered.length == 0 || matches!(read, TaskRead::UnknownLength(..)) {
         return Ok(skip_delivered(open_at_supplier(read).await?, delivered));
     }

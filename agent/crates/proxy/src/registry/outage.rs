@@ -106,6 +106,7 @@ pub(super) async fn is_back_end_down(request: &RegistryRequest<'_>) -> bool {
         let Ok(Ok(response)) = result else {
             return false;
         };
+        // A 503 has the class `Overloaded`, and not `Down`.
         if !matches!(response.error, Some((ErrorClass::Down, _))) {
             return false;
         }
@@ -361,6 +362,7 @@ async fn stale_manifest<'a>(
                     Ok(served) => served?,
                     Err(refusal) => return Some(Err(refusal.into())),
                 };
+            // With these names, the manifest is listed among this node's images.
             request.record_image_name(digest);
             request.record_repository_name();
             // If the request names a tag, that tag may point to another manifest by now. So for a

@@ -1,6 +1,6 @@
 //! The tokio tasks of the pool of TCP connections: handshakes in both directions, and supervision
-//! of connections in use. A connection carries one stream at a time, in frames that are called
-//! *chunks* (see `conn`).
+//! of connections in use. A connection carries one stream at a time, as a sequence of *chunks*.
+//! A chunk has either bytes of the stream, or a signal such as a keep-alive (see `conn`).
 
 use std::future::poll_fn;
 use std::io;
