@@ -184,6 +184,7 @@ mod tests {
         *reply.lock().unwrap() = (200, "[\"10.0.0.1:8002\", \"[fd00::1]:8002\"]".to_owned());
         let update = receiver.recv().await.unwrap();
         let expected = ["10.0.0.1:8002", "[fd00::1]:8002"].map(|seed| seed.parse().unwrap());
+        // The list has no host names, so no DNS query is left to answer.
         assert_eq!(
             (update.source, update.seeds, update.all_queries_answered),
             (SourceId(3), BTreeSet::from(expected), true)

@@ -73,7 +73,8 @@ const IDLE_PULSE: Duration = times::BACKOFF;
 pub struct Node {
     id: NodeId,
     tuning: Tuning,
-    /// This node's work as the home of tasks.
+    /// This node's work as the home of tasks: the `Home` that answers calls, and state around it,
+    /// such as the searches. The method `home()` returns only that `Home`.
     home: HomeRole,
     /// The running pulls, in the order in which they started.
     pulls: Vec<ActivePull>,

@@ -30,8 +30,7 @@ impl Node {
     /// Records that a request is leaving this node.
     pub(super) fn record_sent(&mut self, number: RequestNumber, view: &dyn NodeView) {
         if let Some(request) = self.requests.get_mut(&number) {
-            // `received` counts the packets from the recipient so far. A higher count later shows
-            // that the recipient is alive.
+            // A higher packet count later shows that the recipient is alive.
             request.packets_at_send = view.packets_received_from(request.to);
             request.packets_at_last_check = request.packets_at_send;
         }

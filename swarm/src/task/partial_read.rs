@@ -9,8 +9,8 @@ use darter_tracker::{Bitmap, NodeId, PieceIndex, PieceRange};
 
 use super::Downloader;
 
-/// A window moves by its length divided by this number. Moving it piece by piece would make runs
-/// and batches short.
+/// A window moves in steps, each of which is its length divided by this number. Moving it piece by
+/// piece would make runs and batches short.
 const STEPS_PER_WINDOW: u32 = 8;
 
 impl Downloader {

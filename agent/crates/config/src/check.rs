@@ -1,4 +1,5 @@
-//! Checks that values are consistent with each other and with this host.
+//! Checks that values are consistent with each other and with this host. A `TreeReader` reads the
+//! values from the parsed YAML, and collects the problems that the checks report.
 //!
 //! `darter config check --offline` checks a configuration *for another machine*, and sets
 //! `TreeReader::is_for_another_machine`. Addresses are then not compared with those of this host.

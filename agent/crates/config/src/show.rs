@@ -18,13 +18,13 @@ impl Config {
     /// Renders every key and value, with a comment that says where the value was set.
     #[must_use]
     pub fn show(&self) -> String {
-        let is_for_other_machine = false;
-        self.render(is_for_other_machine)
+        let is_for_another_machine = false;
+        self.render(is_for_another_machine)
     }
 
-    /// Renders the configuration. `is_for_other_machine` says that the file is only checked here,
+    /// Renders the configuration. `is_for_another_machine` says that the file is only checked here,
     /// and used elsewhere. This machine's host name and addresses are then not filled in.
-    pub(super) fn render(&self, is_for_other_machine: bool) -> String {
+    pub(super) fn render(&self, is_for_another_machine: bool) -> String {
         let mut out = String::new();
         let mut current_section = None;
         for key in KEYS {
@@ -38,7 +38,7 @@ impl Config {
             let indent = if section.is_some() { "  " } else { "" };
             let line = format!(
                 "{indent}{name}: {}",
-                self.effective_value(key.path, key.default, is_for_other_machine)
+                self.effective_value(key.path, key.default, is_for_another_machine)
             );
             let set_in = match self.location(key.path) {
                 ConfigLocation::File { line, column } => {
@@ -55,7 +55,7 @@ impl Config {
     /// Renders the value of the key at `path` as YAML. Where the agent has chosen the value, such
     /// as the host name for a null `node.name`, that choice is shown. `default` is the key's
     /// default as YAML.
-    fn effective_value(&self, path: &str, default: &str, is_for_other_machine: bool) -> String {
+    fn effective_value(&self, path: &str, default: &str, is_for_another_machine: bool) -> String {
         let yaml_node = self.document.root.at_path(path);
         let is_set = yaml_node.is_some();
         let text = match yaml_node {
@@ -63,11 +63,12 @@ impl Config {
             None => default.to_owned(),
         };
         match path {
-            _ if is_for_other_machine => text,
+            _ if is_for_another_machine => text,
             "node.name" if text == "null" => {
                 to_flow_style(&YamlValue::Scalar(self.node.name.clone()))
             }
-            // An address that the agent has detected itself is left as null, because the agent may
+            // An address that follows from `peer.listen` and `gossip.listen` is shown. One that the
+            // agent has detected from this host's routes is left as null, because the agent may
             // still choose another one once it knows the bootstrap addresses.
             "node.advertise" if text == "null" && !self.node.is_advertise_detected => {
                 to_flow_style(&YamlValue::Scalar(self.node.advertise.to_string()))

@@ -141,7 +141,8 @@ impl Inventory {
     }
 
     /// Returns the latest image with the tag in `name`. If `name` has a digest, returns the latest
-    /// image of its repository that has a manifest or blob with that digest.
+    /// image of its repository that has a manifest or blob with that digest. Also starts to import
+    /// the image's runtime blobs into the cache.
     pub(crate) async fn find_and_request_import(&self, name: &ImageName) -> Option<Image> {
         let is_by_digest = name.digest().is_some();
         let is_same_repository = |repository: &str| repository == name.qualified_repository();
@@ -217,7 +218,9 @@ impl Inventory {
         distinct(self.images(is_repository_wanted, |_name| true).await)
     }
 
-    /// Returns containerd's images whose names pass `is_wanted`, latest first.
+    /// Returns containerd's images whose names pass `is_wanted`, latest first. Without containerd's
+    /// socket, they come from the init container's list. `listed::newest_records` limits their
+    /// number.
     pub(crate) async fn runtime_images(
         &self,
         is_wanted: impl Fn(&ImageName) -> bool,
@@ -232,11 +235,13 @@ impl Inventory {
         self.complete_images(listed::newest_records(records)).await
     }
 
-    /// Turns containerd's records into images, and leaves out those of which this node has no
-    /// complete platform.
+    /// Turns containerd's records into images. An image is left out unless this node has all of its
+    /// manifests and blobs for at least one platform.
     async fn complete_images(&self, records: Vec<ImageRecord>) -> Vec<Image> {
         let mut images = Vec::new();
         for record in records {
+            // Every entry of containerd's own images counts. `Self::images` explains why the
+            // entries of other images are checked.
             let is_in_repository = |_: ImageContent| true;
             let contents = self
                 .content
@@ -495,6 +500,8 @@ mod tests {
                 Some(OciIndex),
             );
             let name: ImageName = "registry.example/team/app:1".parse().unwrap();
+            // These facts take the place of a registry's: they say that `child` has been served
+            // with the type `served_as`.
             recorded::record_shared_image(
                 &facts,
                 &Image {

@@ -4,8 +4,8 @@
 //! One loop, `run`, starts and stops all prefetches. Each is an ordinary pull without a reader, and
 //! requests little from peers ([`darter_swarm::task::Downloader::set_is_prefetch`]) until its
 //! client requests the layer. A layer that is complete before that request is protected from
-//! eviction until the client requests it or is no longer expected to. The blobs that clients have
-//! requested take priority over such layers when the cache is short of space.
+//! eviction by a reference in `unread_blobs`, until the client requests it or is no longer expected
+//! to. The protection ends early if a pull finds the cache full or is slowed by the disk.
 
 pub(super) mod state;
 
@@ -311,7 +311,8 @@ fn fetched_bytes(geometry: &Geometry, pieces_before: &Bitmap, pieces_now: &Bitma
 /// Returns the URL of the blob `task` in the repository of `url`. Returns `None` if `task` has no
 /// digest, or `url` has no path of the registry API.
 fn sibling_url(url: &Uri, task: &TaskId) -> Option<Uri> {
-    registry::sibling_url(url, Resource::Blob(task.content()?))
+    let digest = task.content()?;
+    registry::sibling_url(url, Resource::Blob(digest))
 }
 
 #[cfg(test)]
