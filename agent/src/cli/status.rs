@@ -167,8 +167,8 @@ fn peers_text(members: Vec<MemberView>, traffic: &TrafficTotals) -> String {
         let zone_number = details_if_known
             .filter(|details| details.zone > 0)
             .map(|details| details.zone.to_string());
-        let received =
-            details_if_known.and_then(|details| traffic.bytes_by_peer.get(&details.peer));
+        let peer_port_address = details_if_known.map(|details| details.peer);
+        let received = peer_port_address.and_then(|address| traffic.bytes_by_peer.get(&address));
         let cells = [
             details_if_known.and_then(|details| details.name.clone()),
             Some(json_name(member.state)),
@@ -204,13 +204,14 @@ pub async fn tasks(args: &ListArgs) -> anyhow::Result<ExitCode> {
         return Ok(print(&sanitized_json(&tasks)));
     }
     let row = |task: TaskView| {
+        let other_member_count = task.members.unwrap_or_default().len();
         [
             abbreviate(&sanitized(&task.task)).to_owned(),
             ByteSize(task.bytes).to_string(),
             format!("{} %", task.cached_bytes * 100 / task.bytes.max(1)),
             ByteSize(task.from_peers).to_string(),
             ByteSize(task.from_upstream).to_string(),
-            task.members.unwrap_or_default().len().to_string(),
+            other_member_count.to_string(),
             short_name(&task.name.unwrap_or_default()),
         ]
     };

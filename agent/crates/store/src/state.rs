@@ -39,7 +39,7 @@ pub enum BlobStatus {
     /// *transient*). Only the reader that it already has is served.
     Streamed,
     /// All bytes arrived but do not match the digest, or a piece was forged. The blob is not
-    /// served, and stays poisoned until it is discarded.
+    /// served. This status is final, even if the blob is then discarded.
     Poisoned,
     /// Discarded, evicted, or deleted externally. This status is final.
     Gone,

@@ -91,6 +91,7 @@ impl BlobRequest {
 /// requests, which the upstream would then refuse.
 #[derive(Debug)]
 pub struct UpstreamTakeover {
+    /// A time shortly before the request's signature expires.
     deadline: Option<Instant>,
     /// Whether the upstream also takes over if the read from the swarm fails, and not only at
     /// `deadline`.

@@ -207,6 +207,7 @@ pub(crate) fn is_attachment_name(name: &ImageName, attachment: Digest) -> bool {
 
 /// Merges `new` into `existing`. Returns `None` if `existing` supersedes `new`.
 fn merge(mut existing: KeepOrder, new: KeepOrder) -> Option<KeepOrder> {
+    // An image's *root* is the manifest or index that its name points to.
     let is_same_image = existing.image.root() == new.image.root();
     if is_same_image && existing.is_by_rule != new.is_by_rule {
         // A command outranks a rule, so `new` wins only if it is the command.
@@ -239,8 +240,7 @@ mod tests {
     use crate::image::ImageContent;
 
     /// Returns an order from a rule, made at the Unix time `second`. Each of `digest_bytes` stands
-    /// for one manifest or blob, whose digest repeats that byte. The first is the image's root,
-    /// which is the manifest or index that its name points to.
+    /// for one manifest or blob, whose digest repeats that byte. The first is the image's root.
     fn by_rule(name: &str, second: u64, digest_bytes: &[u8]) -> KeepOrder {
         let contents = digest_bytes.iter().map(|byte| ImageContent {
             digest: Digest::Sha256([*byte; 32]),

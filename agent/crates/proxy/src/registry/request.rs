@@ -32,7 +32,7 @@ use crate::authorize::{
 use crate::background::BackgroundTasks;
 use crate::client_request::ClientRequest;
 
-/// How long a registry's refusal of the node identity is trusted before the module
+/// How long a registry's refusal of the node identity is relied on before the module
 /// `identity_grants` may check again. The time is short, because the operator may be about to give
 /// that identity the missing permission. It is also the least time between two checks that a node
 /// starts for one manifest.
@@ -347,6 +347,7 @@ impl<'a> RegistryRequest<'a> {
         let client_request = self.client_request;
         let authorizer = &self.services.authorizer;
         let item = RepositoryItem::blob(digest);
+        // This finds a cached grant even if it has expired, or the client has been refused since.
         let granted_at = authorizer.granted_at_even_if_ended(
             &client_request.upstream_request,
             &self.repository,
@@ -464,6 +465,8 @@ impl<'a> RegistryRequest<'a> {
     /// with a tag is always recorded, and one with a digest only if the manifest has no name yet.
     pub(super) fn record_image_name(&self, digest: Digest) {
         let names = self.services.blobs.names();
+        // For a tag, this is `repository:tag`. For a manifest that has no name yet, it is only the
+        // repository.
         let name = self.client_request.requested_item(names).name;
         if self.tag().is_some() {
             names.record_image(digest, &name);
