@@ -146,9 +146,9 @@ async fn apply_list(context: &Arc<HoldContext>, running: &mut Vec<RunningEntry>,
     }
 
     let start_new_and_remove_unlisted = async {
-        // A stopped entry's work on the disk may still be running. It has to end first, or it could
-        // make a folder visible to pods again after `start_entries` has hidden that folder for the
-        // new list.
+        // If an entry now names other content, `start_entries` hides its old folder from new pods.
+        // The stopped entry's work on the disk has to end first, or it could make that folder
+        // visible again.
         context.finish_disk_work().await;
         let context_on_disk_thread = context.clone();
         let started = context

@@ -30,7 +30,8 @@
 //! to it. Outside `.darter`, only the symlinks that point into it are ever removed.
 //!
 //! The module `progress` records the complete files of an unfinished revision, and `retention`
-//! deletes old revisions.
+//! deletes old revisions. The boot ID tells `retention` whether the node has rebooted since a
+//! revision was replaced, in which case no pod can still have that revision mounted.
 
 mod progress;
 mod retention;

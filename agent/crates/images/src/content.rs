@@ -228,7 +228,7 @@ impl ContentStore {
             && self.is_complete(item.digest_only_task(), item.length)
     }
 
-    /// Returns whether the cache has all of a task.
+    /// Returns whether the cache has all pieces of a task. Its digest may not be checked yet.
     pub(crate) fn is_complete(&self, task: TaskId, length: u64) -> bool {
         let stored = self.store.peek(&task);
         stored.is_some_and(|(geometry, stored_pieces)| {

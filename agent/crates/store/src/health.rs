@@ -28,8 +28,8 @@ const CHECKED_PER_SWEEP: usize = 2048;
 /// The health of the cache, for monitoring.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CacheHealth {
-    /// The reason why the cache stores no new blobs, and the remedy: the disk is unwritable, hangs,
-    /// or is filled by other data. `None` if the cache is healthy.
+    /// The reason why the cache retains no new blobs, and the remedy: the disk is unwritable,
+    /// hangs, or is filled by other data. `None` if the cache is healthy.
     pub fault: Option<String>,
     /// The space that all blobs take together.
     pub used_bytes: u64,
@@ -63,10 +63,9 @@ impl Store {
         // free.
         let free_under_pressure =
             free_bytes.filter(|free| free.saturating_add(used_bytes) <= min_free_bytes);
-        // Disk pressure is not a fault if the runtime keeps its layers after unpacking them. A
-        // kubelet lets a node run with less free space than `cache.min_free` may ask for, so disk
-        // pressure is normal on such a node. The agent can still serve the images from the
-        // runtime's store.
+        // Disk pressure is normal on a Kubernetes node, because the kubelet may allow less free
+        // space than `cache.min_free` asks for. It is not a fault if the runtime keeps its layers
+        // after unpacking them, because the agent can then serve images from the runtime's store.
         let free_under_pressure = free_under_pressure.filter(|_| !self.runtime_keeps_layers());
         let pressure_fault = free_under_pressure.map(|free| {
             let path = self.context.directory.path().display();

@@ -75,8 +75,8 @@ impl Store {
         else {
             return Ok(());
         };
-        let midstates = cache_files.midstate_slots();
-        self.write_external_journal(task, geometry, &proofs, &midstates, Some(location))?;
+        let encoded_midstates = cache_files.midstate_slots();
+        self.write_external_journal(task, geometry, &proofs, &encoded_midstates, Some(location))?;
         {
             // Reads in progress finish with the cache's files, which they have open. Later reads
             // open the held file.

@@ -276,6 +276,7 @@ fn read_with_proof(
 }
 
 /// Reads a whole piece without waiting for the disk, like [`read_range_without_waiting`].
+/// `read_from_page_cache` reads at most `CHUNK_BYTES`, so this returns `None` for a longer piece.
 pub(super) fn read_piece_without_waiting(
     files: &BlobFiles,
     buffers: &Arc<BufferPool>,

@@ -133,10 +133,10 @@ impl Purpose {
 pub(super) struct PoolKey {
     pub(super) credentials: CredentialHash,
     pub(super) purpose: Purpose,
-    /// The private CA that is trusted for the server. If a registry's redirect or challenge has
-    /// named the server, this is that registry's CA. Otherwise, or if that registry has none, it is
-    /// the CA that is configured for the server itself. As part of the key, it keeps a connection
-    /// that was verified with this CA from requests that do not trust the CA.
+    /// The private CA of the registry whose redirect or challenge has named the server, or else the
+    /// CA that is configured for the server itself. If both exist, the TLS handshake uses the
+    /// server's own. This is part of the key, so that a connection that was verified with the CA is
+    /// not reused for requests that do not trust that CA.
     pub(super) ca: Option<PrivateCa>,
     /// Set if the connections may present a client certificate.
     pub(super) certificate: Option<CertificateId>,

@@ -106,7 +106,8 @@ pub(super) async fn fetch_pieces(
         }
         pulls.peer_traffic.record_bytes_from(peer.addr, length);
         handle.download.account.add_bytes_from_peer(peer.id, length);
-        handle.piece_log.record_arrival(*piece, proof.signer.node());
+        let fetcher = proof.signer.node();
+        handle.piece_log.record_arrival(*piece, fetcher);
         bandwidth_limit.record_bytes(length);
     }
     let write = blob.write_pieces(received, PieceOrigin::Peer);

@@ -62,9 +62,10 @@ const IMAGE_LEVELS: usize = 3;
 /// The rules by which one request is judged in an outage.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) struct StaleTerms {
-    /// The value of `when_registry_down` for this request. It may be stricter than the configured
-    /// one. Otherwise a client could provoke a rate limit, and so get content that `allow` gives to
-    /// everybody in an outage.
+    /// The value of `when_registry_down` for this request. If the registry may only be limiting
+    /// this client's rate, this is `seen` (serve clients with a grant) where the operator has set
+    /// `allow` (serve any client). Otherwise a client could widen its access by provoking a rate
+    /// limit.
     pub(crate) policy: WhenRegistryDown,
     /// Whether the grants of the node identity count for the client, besides the client's own.
     pub(crate) has_node_identity: bool,
@@ -73,7 +74,7 @@ pub(crate) struct StaleTerms {
 /// The decision on whether a client may have a registry's content in an outage.
 pub(crate) enum StaleAccess {
     /// The client may have the content. The fact is the registry's last description of that
-    /// content. The empty blob needs no fact, so it gets a `Fact` without a value.
+    /// content. Every repository has the empty blob, so that blob gets a `Fact` without a value.
     Granted(Fact),
     /// The outage policy (`when_registry_down`) does not give the content to this client.
     Denied,
@@ -217,7 +218,8 @@ impl OutageGrants {
         let facts = self.facts.clone();
         let scope = repository.fact_scope();
         let record = move |names: Vec<GranteeName>| {
-            // A cluster secret is retired once it has been removed from this agent's configuration.
+            // No new grant is recorded under a *retired* cluster secret, which is one that has been
+            // removed from this agent's configuration.
             for name in names.iter().filter(|name| !name.is_secret_retired) {
                 let grantee = name.in_repository;
                 if class.as_deref() != Some(MANIFESTS_ONLY_CLASS) {
@@ -236,6 +238,7 @@ impl OutageGrants {
                 // whole. If the registry rejects them altogether, that is recorded under the
                 // registry-wide name. The image's grant stores that name as its value, so that a
                 // member which lacks the credentials can still see that the grant has ended.
+                // `as_image_grant_value` returns `None` for those who get no lasting grant.
                 let registry_wide_name = name.at_registry.as_image_grant_value();
                 if let Some((image, registry_wide_name)) = image.zip(registry_wide_name) {
                     let image_access = Subject::image_access(grantee, image);

@@ -31,7 +31,8 @@ use crate::pull::run::UPSTREAM_READ_BYTES;
 /// further files to their upstreams.
 const UPSTREAM_READS_MAX: usize = 8;
 
-/// The byte that ends every segment, so that the short segment at the end of a file is never empty.
+/// The byte that is appended to every segment. A segment of less than the full length marks the end
+/// of the file, and may have none of the file's bytes. The padding keeps it from being empty.
 const PADDING: u8 = 0;
 
 impl UpstreamReads {
@@ -130,8 +131,8 @@ impl UpstreamClaim {
         let mut request = RegisterRequest::new(task, Some(geometry), stored_pieces);
         // `runs` has the pieces that this node says it is fetching from the upstream.
         request.runs.push(batch::single(PieceIndex(0)));
-        // This flag requests the lease for an upstream that serves a blob only whole, in one
-        // response. The home grants only one such lease at a time.
+        // `Mark::Whole` is a flag that travels in `runs`. It says that the upstream serves the blob
+        // only whole, in one response. The home then grants only one lease at a time.
         Mark::Whole.put(&mut request.runs);
         tracker
             .register(home, request)
