@@ -94,7 +94,8 @@ impl Downloader {
         if let Some(neighbour) = self.neighbours.get_mut(&peer) {
             neighbour.mark_connect_failed(now);
         }
-        self.blame(peer, Vec::new(), ErrorKind::Unreachable);
+        let failed_pieces = Vec::new();
+        self.blame(peer, failed_pieces, ErrorKind::Unreachable);
         self.advance(now);
     }
 
@@ -105,7 +106,8 @@ impl Downloader {
         if let Some(neighbour) = self.neighbours.get_mut(&peer) {
             neighbour.mark_connect_failed(now);
         }
-        self.blame(peer, Vec::new(), ErrorKind::NotFound);
+        let failed_pieces = Vec::new();
+        self.blame(peer, failed_pieces, ErrorKind::NotFound);
         self.advance(now);
     }
 

@@ -444,6 +444,7 @@ impl Images {
                     members::send_list(stream, self.inventory.list().await).await
                 }
                 Some(ImageRequest::ListCopies) => {
+                    // A copy is one of this node's images, with the details that a forecast needs.
                     members::send_list(stream, self.lister().own_copies().await).await
                 }
                 Some(ImageRequest::ListTasks) => {

@@ -127,7 +127,7 @@ pub(crate) struct StoreContext {
     pub(crate) buffer_usage: BufferUsage,
     /// Detects a slow or hanging disk.
     pub(crate) disk_latency: DiskLatency,
-    /// Whether every blob must reach the disk, however slow that is. See
+    /// Whether readers wait for a slow disk, so that no blob becomes stream-only. See
     /// [`Store::require_every_blob_cached`].
     pub(crate) requires_every_blob_cached: AtomicBool,
     /// When the store last received a piece of any blob.

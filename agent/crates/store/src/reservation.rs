@@ -9,7 +9,7 @@ const STEP_BYTES: u64 = 1 << 20;
 /// The space that a blob has and needs.
 pub(super) struct Reservation {
     geometry: Geometry,
-    /// The pieces that are stored or wanted. `None` means the whole blob.
+    /// The pieces that need space: those that are stored or wanted. `None` means the whole blob.
     planned: Option<Box<Bitmap>>,
     reserved_bytes: u64,
 }

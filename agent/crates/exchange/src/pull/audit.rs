@@ -60,6 +60,7 @@ pub(super) fn latest_or_start(pulls: &Arc<Pulls>, task: TaskId) -> Option<Audit>
     pulls.reads.latest_audit_or_start(task, stored_counts, || {
         let job_pulls = pulls.clone();
         let audit = async move { run_audit(&job_pulls, task).await };
+        // Only the agent's stop cancels the audit.
         let audit = pulls
             .running
             .stopping()
@@ -132,6 +133,8 @@ async fn run_audit(pulls: &Pulls, task: TaskId) {
 
 /// Returns whether the concatenated `slices` hash to `digest`.
 async fn matches_digest(digest: Digest, slices: Slices) -> Result<bool, PullError> {
+    // `FileDigestVerifier` is made for a file that is read part by part. Here all slices count as
+    // one part, which no single cached blob backs. Ending that part finishes the hashing.
     let cached_part = None;
     let mut verifier = FileDigestVerifier::new(digest, cached_part);
     for (stored, range) in slices {
@@ -140,8 +143,6 @@ async fn matches_digest(digest: Digest, slices: Slices) -> Result<bool, PullErro
             verifier.update(bytes).await?;
         }
     }
-    // `FileDigestVerifier` is made for a file that is read part by part. Here all slices count as
-    // one part, and ending that part finishes the hashing.
     verifier.end_part().await?;
     Ok(verifier.matches_expected())
 }
@@ -160,10 +161,11 @@ fn assemble(excerpt: &Arc<Blob>, blob: Option<&Arc<Blob>>) -> Option<Slices> {
     for missing_pieces in PieceRange::gather(excerpt_pieces.missing()) {
         let missing_bytes = bytes_of(missing_pieces, geometry);
         let (blob, blob_pieces) = blob.as_ref()?;
+        let expected_length = geometry.length();
         if !has_range(
             blob.geometry(),
             blob_pieces,
-            geometry.length(),
+            expected_length,
             &missing_bytes,
         ) {
             return None;

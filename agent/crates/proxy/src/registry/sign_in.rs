@@ -123,13 +123,13 @@ async fn replacement_realm(request: &RegistryRequest<'_>, headers: &HeaderMap) -
     let is_sent_in_outage = headers.contains_key(STALE_RESPONSE_HEADER);
     let is_replaced = is_sent_in_outage
         && has_any_agent_reached(request, &Server::from_url(&realm).ok()?).await
-        || fetches_through_agent(request, token::url_without_scope(headers)?).await?;
+        || should_tokens_go_through_agent(request, token::url_without_scope(headers)?).await?;
     is_replaced.then_some(replacement)
 }
 
 /// Returns the URL at which this client fetches its tokens through the agent, or `None` if the
-/// client must not do so. `registry_realm` is the registry's own realm. If it is `None`, the agent
-/// issues only substitute tokens at that URL.
+/// client cannot use the agent's realm. `registry_realm` is the registry's own realm. If it is
+/// `None`, the agent issues only substitute tokens at that URL.
 fn agent_realm(request: &RegistryRequest<'_>, registry_realm: Option<Uri>) -> Option<String> {
     let client_request = request.client_request;
     let keys = &request.services.realm_keys;
@@ -149,15 +149,16 @@ fn agent_realm(request: &RegistryRequest<'_>, registry_realm: Option<Uri>) -> Op
             .unwrap_or_default(),
         repository_name: request.path.name.clone(),
         realm: registry_realm,
+        // This binds the URL to the client's credentials outside `Authorization`, such as a cookie.
         client_signature: keys.client_signature(&client_request.upstream_request),
     });
     Some(format!("{}{path}", client_request.realm_origin.as_ref()?))
 }
 
-/// Returns whether clients fetch their tokens through the agent. They do if the agent can reach the
-/// token service, or could if that service were not down. The agent finds out with a request for an
-/// anonymous token at `url`. Returns `None` if that URL is unusable.
-async fn fetches_through_agent(request: &RegistryRequest<'_>, url: Uri) -> Option<bool> {
+/// Returns whether clients are to fetch their tokens through the agent. They are if the agent can
+/// reach the token service, or could if that service were not down. The agent finds out with a
+/// request for an anonymous token at `url`. Returns `None` if that URL is unusable.
+async fn should_tokens_go_through_agent(request: &RegistryRequest<'_>, url: Uri) -> Option<bool> {
     let client_request = request.client_request;
     let challenges = &request.state.challenges;
     let realm = Server::from_url(&url).ok()?;
@@ -205,7 +206,8 @@ async fn probe_realm(request: &RegistryRequest<'_>, realm: Server, url: Uri) -> 
                 // when the client's pull needs it.
                 if let Some(route_info) = request.route_info() {
                     let root_probe_timeout = started_at.elapsed() + ROOT_PROBE_MARGIN;
-                    let root_probe = monitor.refresh_baseline(&route_info.upstream);
+                    let registry_root = &route_info.upstream;
+                    let root_probe = monitor.refresh_baseline(registry_root);
                     let _ = timeout(root_probe_timeout, root_probe).await;
                 }
                 return Some(true);

@@ -27,6 +27,7 @@ pub(super) fn plan_registry_files(
     // both, and change which images they get.
     links::check_no_shared_settings(&setup.root, &lookup.folders, host)?;
     let mut hosts = lookup.find(&setup.root, &registry_name(host))?;
+    // k3s can embed a peer-to-peer mirror of its own, which it always puts before all other hosts.
     rancher::check_no_embedded_mirror(&hosts)?;
     // If the registry inherits its settings from another directory, such as `_default`, they are
     // copied into a new directory for this registry. An inherited entry for the agent may have been
