@@ -184,7 +184,8 @@ pub enum TagUpdate {
         /// The media types of the request.
         accepts: AcceptHash,
     },
-    /// The tag was pushed, deleted or refused, which invalidates earlier results.
+    /// The tag was pushed or deleted, or the registry has refused a request for it. That
+    /// invalidates earlier results.
     Forget,
 }
 
@@ -272,11 +273,11 @@ impl TagCache {
         match &mut variant.asker {
             Some(asker) if is_recent(asker.since) => {
                 // The delay grows with each deferred lookup, so that many waiting members do not
-                // flood this home with retries. `times::SILENCE` is the longest delay only because
-                // its length fits. No silent member is detected here.
+                // flood this home with retries.
+                let delay_max = times::SILENCE;
                 let retry_after = times::POLL_INTERVAL_PER_MEMBER
                     .saturating_mul(asker.deferred_lookups)
-                    .clamp(times::REPEAT_DELAY_MIN, times::SILENCE);
+                    .clamp(times::REPEAT_DELAY_MIN, delay_max);
                 asker.deferred_lookups = asker.deferred_lookups.saturating_add(1);
                 TagAnswer::Wait { retry_after }
             }

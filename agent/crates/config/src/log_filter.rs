@@ -12,9 +12,10 @@ mod moved;
 
 use tracing_subscriber::EnvFilter;
 
-/// The default filter. It limits libraries to warnings, because their other messages only help
-/// their authors. kube's client is silenced: it logs every API server failure as an error, and the
-/// crate `discovery` already logs those failures.
+/// The default filter. It limits libraries (quinn for QUIC, foca for gossip, rustls and hyper) to
+/// warnings, because their other messages only help their authors. kube's client is silenced: it
+/// logs every API server failure as an error, and the crate `discovery` already logs those
+/// failures.
 const DEFAULT: &str =
     "info,quinn=warn,quinn_proto=warn,foca=warn,rustls=warn,hyper=warn,kube_client=off";
 

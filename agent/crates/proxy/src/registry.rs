@@ -123,7 +123,7 @@ impl Adapter for RegistryRequest<'_> {
                 }
                 _ => forward(not_a_miss).await?,
             };
-            // For a request without `Authorization`, this records that no challenge was needed.
+            // If the request has no `Authorization`, the agent remembers that it needed no sign-in.
             if reply.response.status().is_success()
                 && (self.path.is_content() || is_api_root(client_request, reply.response.headers()))
             {
@@ -205,7 +205,7 @@ impl Adapter for RegistryRequest<'_> {
                 .state
                 .challenges
                 .token_service(&client_request.contacted_server),
-            // `Delegated` means that the agent gets the token on the client's behalf.
+            // The request needs the token service if the agent gets a token on the client's behalf.
             needs_token_service: matches!(principal.proof, IdentityProof::Delegated { .. }),
             client_fallback_registry: fallback_probe("/v2/", ProbeRole::ClientFallback),
             // This probes the requested tag at the registry to which the client falls back.
@@ -238,8 +238,8 @@ impl Adapter for RegistryRequest<'_> {
             };
             // A client can provoke a rate limit on itself, which must not widen its access. So
             // unless the verdict is `Down`, the grants of the node identity do not count. For the
-            // same reason, the caller may pass `seen` (serve clients with a grant) as `policy`
-            // although `when_registry_down` is `allow` (serve any client).
+            // same reason, `policy` may be stricter than the configured one: `seen` (serve clients
+            // with a grant) in place of `allow` (serve any client).
             let terms = StaleTerms {
                 policy,
                 has_node_identity: configured_terms.has_node_identity && verdict == Verdict::Down,
@@ -408,9 +408,11 @@ async fn serve_and_record_manifest(request: &RegistryRequest<'_>) -> Outcome {
     {
         request.record_image_name(resolved_tag.digest);
         request.record_repository_name();
+        // A password may be able to read a manifest but not its blobs, so a blob is checked too.
         background_checks::check_blob_access(request, resolved_tag);
         identity_grants::check_after_pull(request, resolved_tag.digest);
         possession::prove_skipped_layers(request, resolved_tag);
+        // If the manifest is an index, the client needs grants for the manifests that it lists.
         Box::pin(background_checks::check_platform_access(
             request,
             resolved_tag,

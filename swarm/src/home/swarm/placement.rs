@@ -34,7 +34,8 @@ impl Swarm {
         for piece in pieces {
             self.zones.add_holder(zone, piece);
         }
-        // Neighbours share a zone, so the member loses its neighbours, and is listed anew.
+        // Neighbours share a zone, so the member loses its neighbours, and becomes a candidate
+        // neighbour for the members of its new zone.
         self.introductions.remove(node);
         // `sort_key` is the member's place in the random order from which neighbours are drawn.
         let sort_key = rng.random();

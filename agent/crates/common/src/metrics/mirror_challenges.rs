@@ -16,7 +16,7 @@ use crate::lock::lock;
 const HOSTS_MAX: usize = 128;
 
 /// The time in which a client is expected to answer a challenge. If the challenge is still open
-/// after this time, the client counts as rejected. The agent cannot wait to see a refusal, because
+/// after this time, the sign-in counts as failed. The agent cannot wait to see a refusal, because
 /// the client may have given up, or may have sent its token request directly to the registry.
 const SIGN_IN_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -28,8 +28,8 @@ pub struct MirrorChallenges(Mutex<BTreeMap<String, OpenChallenge>>);
 
 #[derive(Debug)]
 struct OpenChallenge {
-    /// The time from which the client counts as rejected.
-    rejected_from: Instant,
+    /// The time from which the sign-in counts as failed.
+    counts_as_failed_at: Instant,
     /// The time of the latest challenge.
     challenged_at: Instant,
 }
@@ -41,15 +41,15 @@ impl MirrorChallenges {
         let mut hosts = lock(&self.0);
         if hosts.len() < HOSTS_MAX || hosts.contains_key(host) {
             let challenged_at = Instant::now();
-            // A repeated challenge does not postpone `rejected_from`.
-            let rejected_from = match hosts.get(host) {
-                Some(open) => open.rejected_from,
+            // A repeated challenge does not postpone `counts_as_failed_at`.
+            let counts_as_failed_at = match hosts.get(host) {
+                Some(open) => open.counts_as_failed_at,
                 None => challenged_at + SIGN_IN_TIMEOUT,
             };
             hosts.insert(
                 host.to_owned(),
                 OpenChallenge {
-                    rejected_from,
+                    counts_as_failed_at,
                     challenged_at,
                 },
             );
@@ -59,24 +59,24 @@ impl MirrorChallenges {
     /// Records that `host` has refused a client's answer to the open challenge, if there is one.
     pub fn record_refusal(&self, host: &str) {
         if let Some(challenge) = lock(&self.0).get_mut(host) {
-            challenge.rejected_from = Instant::now();
+            challenge.counts_as_failed_at = Instant::now();
         }
     }
 
-    /// Forgets the open challenge of `host`, so that its client does not count as rejected.
+    /// Forgets the open challenge of `host`, so that it does not count as a failed sign-in.
     pub fn forget_challenge(&self, host: &str) {
         lock(&self.0).remove(host);
     }
 
-    /// Returns the registries whose client counts as rejected, and whose latest challenge is
+    /// Returns the registries at which a sign-in counts as failed, and whose latest challenge is
     /// younger than `window`. Older challenges are forgotten.
     #[must_use]
     pub fn rejecting_hosts(&self, window: Duration) -> Vec<String> {
         let mut hosts = lock(&self.0);
         hosts.retain(|_, challenge| challenge.challenged_at.elapsed() < window);
-        let rejected = hosts
+        let failed = hosts
             .iter()
-            .filter(|(_, challenge)| challenge.rejected_from <= Instant::now());
-        rejected.map(|(host, _)| host.clone()).collect()
+            .filter(|(_, challenge)| challenge.counts_as_failed_at <= Instant::now());
+        failed.map(|(host, _)| host.clone()).collect()
     }
 }

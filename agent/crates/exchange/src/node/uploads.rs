@@ -3,7 +3,8 @@
 //!
 //! An upload has three stages. The peer waits for a *turn*, which is this node's permission to
 //! request pieces now. It uses the turn by requesting pieces. The upload starts once an upload slot
-//! is free.
+//! is free. The slots limit how many uploads run at once. A `TurnTicket` identifies the turn in all
+//! three stages.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;

@@ -81,8 +81,9 @@ pub(super) struct UnpackJob {
 }
 
 impl UnpackJob {
-    /// Unpacks the missing layers, unless the disk gets too full. An unfinished image gets no image
-    /// lease, so containerd collects its snapshots once the work leases are deleted.
+    /// Unpacks the missing layers, unless the disk gets too full. `steps` has one entry for each
+    /// layer of the image, lowest first. An unfinished image gets no image lease, so containerd
+    /// collects its snapshots once the work leases are deleted.
     pub(super) async fn run(
         &self,
         steps: &[UnpackStep<'_>],
@@ -91,7 +92,7 @@ impl UnpackJob {
         self.delete_ended_containerd_leases().await?;
         let result = tokio::select! {
             result = self.unpack(steps, state) => result,
-            error = self.wait_until_full() => Err(error),
+            error = self.wait_until_disk_is_full() => Err(error),
         };
         result.and(
             self.delete_ended_containerd_leases()
@@ -146,7 +147,7 @@ impl UnpackJob {
         let Some(top_snapshot) = steps.last().map(|step| step.chain_id) else {
             return Ok(());
         };
-        self.wait_for_pulls().await?;
+        self.wait_for_pulls_to_end().await?;
         if self
             .runtime
             .pulled_top_snapshots()
@@ -175,7 +176,7 @@ impl UnpackJob {
             state.send_replace(UnpackState::Waiting);
             // Deleting the attempt's lease gives the garbage collector work, which slows pulls
             // down. So the lease is deleted only after the pulls.
-            self.wait_for_pulls().await?;
+            self.wait_for_pulls_to_end().await?;
             self.runtime.delete_lease(attempt_lease_id).await?;
             let still_missing = self.missing_steps(steps).await?;
             let has_advanced = still_missing.len() < missing.len();
@@ -295,7 +296,7 @@ impl UnpackJob {
     }
 
     /// Waits until containerd has stopped pulling, for at most [`PULL_WAIT_MAX`].
-    async fn wait_for_pulls(&self) -> io::Result<()> {
+    async fn wait_for_pulls_to_end(&self) -> io::Result<()> {
         let result = timeout(
             PULL_WAIT_MAX,
             self.wait_until_leases_satisfy(|leases| !leases.is_runtime_pulling()),
@@ -313,7 +314,7 @@ impl UnpackJob {
         Ok(())
     }
 
-    async fn wait_until_full(&self) -> JobError {
+    async fn wait_until_disk_is_full(&self) -> JobError {
         loop {
             sleep(POLL_INTERVAL).await;
             match self.disks.have_room(&[]).await {
@@ -324,6 +325,8 @@ impl UnpackJob {
         }
     }
 
+    /// Lists the leases that have an expiry: the agent's own, and those that containerd creates for
+    /// its pulls. The latter show whether containerd is pulling.
     async fn list_leases(&self) -> io::Result<LeaseView> {
         let leases = self.runtime.expiring_leases().await?;
         Ok(LeaseView::new(leases, SystemTime::now()))

@@ -59,7 +59,7 @@ pub(crate) enum OutageIdentity {
 /// How a request proves its identity.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum IdentityProof {
-    /// The request has no `Authorization`.
+    /// The request has no `Authorization`, though it may have other credentials, such as a cookie.
     Nothing,
     /// The request has a password.
     Password,
@@ -94,9 +94,9 @@ impl OutageIdentity {
             Self::for_password(credential, &request.headers)
         } else {
             // The credentials are in other headers, such as a cookie. Each pull begins with a
-            // request that has only those headers, and gets a 401. That 401 must not revoke the
-            // grants of the token's identity, so the two identities must differ. Adding an empty
-            // query to the hash achieves that.
+            // request that has only those headers, and gets a 401. That 401 refuses the identity
+            // `Credentials(credential)`, so the token needs another one. The empty query only
+            // serves to derive a different hash.
             Self::Credentials(credential.with_query(Some("")))
         }
     }
@@ -222,8 +222,8 @@ impl Principal {
         }
     }
 
-    /// Returns the times at which the facts about a response's content are recorded as confirmed.
-    /// `sent_at` is the time of the request.
+    /// Returns the timestamps with which to record the facts about a response's content, such as a
+    /// tag's digest. `sent_at` is the time of the request.
     ///
     /// In an outage, an anonymous grant covers only content that was known by the grant's time.
     /// That time is when the client's token was issued, which precedes the request. So for an

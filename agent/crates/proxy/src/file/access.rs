@@ -5,7 +5,7 @@
 //! [`GRANT_TTL`], to any member. A fetch of pieces counts, so nodes that download the file together
 //! need no further request, and a URL that works only once can be shared. A member that has got
 //! such bytes tells the others when it did, with a *note*. That is a short value that a home stores
-//! for the cluster (`Pulls::read_or_write_note`). Its key is a hash of the URL and the credentials.
+//! for the cluster. Its key is a hash of the URL and the credentials (`name::for_any_version`).
 
 use std::time::Duration;
 
@@ -35,15 +35,15 @@ pub(super) async fn describe(
     request: &UpstreamRequest,
     by_get: bool,
 ) -> AccessResult {
-    // An *account* is a host together with credentials. This table has `true` for an account that
-    // its host has accepted. It has `false` for the `url_and_credentials_hash` of a request whose
-    // last check was refused.
+    // This table has two kinds of keys. An *account*, which is a host together with credentials,
+    // maps to `true` once the host has accepted it. A request's `url_and_credentials_hash` maps to
+    // `false` if its last check was refused.
     let hints = &services.authorizer.file_checks.head_or_get_hints;
     let host = request.url.host().unwrap_or_default().as_bytes();
     let account = blake3::keyed_hash(request.credential_hash().as_bytes(), host);
     // A password that the server has not yet accepted may be refused, so it is checked with a GET.
-    // A signed URL, a token or a signature is not, because it may work only once, and the GET would
-    // use it up. A URL with any query counts as signed.
+    // Being new is no reason to check a signed URL, a token or a signature with a GET, because it
+    // may work only once, and the GET would use it up. A URL with any query counts as signed.
     let has_password =
         list_elements(&request.headers, &AUTHORIZATION).any(|value| value.starts_with("basic "));
     let is_new_password =
