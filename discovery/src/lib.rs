@@ -191,6 +191,7 @@ impl Discovery {
                 }
                 SeedSource::Web { url } => tasks.spawn(web::run(url, SeedList::new(id, updates))),
                 SeedSource::Dns(query) => tasks.spawn(dns::run(id, query, updates)),
+                // This source watches its objects only while the agent has not joined a cluster.
                 SeedSource::Kubernetes(query) => tasks.spawn(kubernetes::run(
                     id,
                     query,
@@ -240,8 +241,7 @@ struct SeedCollector {
     index: SeedIndex,
     /// The ports on which this agent listens on all of the host's addresses.
     wildcard_ports: BTreeSet<u16>,
-    /// The sources for which the first round still waits. A source leaves the set with its first
-    /// update in which all its queries were answered. The set is cleared after
+    /// The sources for which the first round still waits. The set is cleared after
     /// `FIRST_ROUND_TIMEOUT`.
     pending_sources: BTreeSet<SourceId>,
     /// Sources that are not expected to find members.
@@ -282,6 +282,8 @@ impl SeedCollector {
 
     /// Applies a source's update, and publishes what has changed.
     fn apply(&mut self, update: SourceUpdate) {
+        // One lookup can take several queries, such as A and AAAA in DNS. If only some were
+        // answered, the addresses are used, but the first round still waits for the source.
         if update.all_queries_answered {
             self.pending_sources.remove(&update.source);
         }

@@ -82,7 +82,8 @@ pub struct Swarm {
     /// The member that last got a lease for an upstream trial, and when it got that lease.
     trial_fetcher: Option<(NodeId, Instant)>,
     /// Set if another home may be granting leases for the task, or may have done so earlier. Until
-    /// this time, only pieces that readers are waiting for are leased.
+    /// this time, only pieces that readers are waiting for are leased. The value is not cleared
+    /// afterwards, because `is_first_fetcher_alone` checks whether it was ever set.
     leasing_deferred_until: Option<Instant>,
     last_used: Instant,
 }
@@ -232,10 +233,10 @@ impl Swarm {
         if !self.members.contains_key(&from) && self.members.len() >= MEMBERS_MAX {
             return Err(TrackerError::Overloaded);
         }
-        // If the first member to register has had another home (`moved`), other members may have
-        // pieces that this home does not know of. Normally, no other run starts until the first
-        // fetcher has the first piece (`is_first_fetcher_alone`). Any value in
-        // `leasing_deferred_until` lifts that rule, and the value `now` defers no lease.
+        // Normally, the first fetcher is the only one until some member has a piece. But if the
+        // first member to register has had another home (`moved`), members may have pieces that
+        // this home does not know of. Setting `leasing_deferred_until` lifts the rule. The time is
+        // `now`, so that no lease is actually deferred.
         if request.moved
             && !self
                 .members
@@ -344,6 +345,7 @@ impl Swarm {
         if self.members[&from].is_complete() {
             return Ok(PullPieceResponse::Finish { geometry });
         }
+        // This blames a fetcher that has the caller's urgent piece, but does not pass it on.
         self.detect_withholding(from, request, now);
         // These are not named to the caller: itself, those that have failed it, and banned members.
         let hidden_members = self.members_hidden_from(from, now);
@@ -379,8 +381,8 @@ impl Swarm {
             .urgent
             .is_none_or(|piece| sources.iter().any(|source| source.pieces.contains(piece)));
         // `Added` wraps the `Option` of a field that the messages of earlier releases lack.
-        let Added(registry) = request.registry;
-        let pause = self.pauses.remaining(registry, now);
+        let Added(caller_registry) = request.registry;
+        let pause = self.pauses.remaining(caller_registry, now);
         let may_fetch = request.can_fetch && pause.is_none();
         let mut trial_run = None;
         if may_fetch && let Some(run) = upstream_trial::requested_run(&request.lacking) {

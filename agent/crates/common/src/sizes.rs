@@ -6,7 +6,8 @@
 
 use std::num::NonZeroUsize;
 
-/// The log target of the debug lines that report that a threshold or a limit was reached.
+/// The log target of the debug lines that report that one of the [`Sizes`] was reached. They have a
+/// target of their own, so that a test can enable them without the other debug lines.
 pub const THRESHOLD_LOG_TARGET: &str = "darter_sizes";
 
 /// The thresholds and limits of one agent. All members of a cluster must have the same values.
@@ -51,8 +52,8 @@ pub struct Sizes {
     /// The number of grants for a hub's files that are cached. Beyond it, the least recently used
     /// is evicted.
     pub hub_grants_max: NonZeroUsize,
-    /// The memory for facts. Beyond it, facts are evicted until an eighth of it is free. Until
-    /// then, new facts are accepted up to twice this limit.
+    /// The memory for facts. Beyond it, facts are evicted until an eighth of it is free. While that
+    /// eviction is pending, new facts are still accepted, up to twice this limit.
     pub facts_bytes_max: usize,
     /// The number of grants that are stored as facts for each repository, so that a flood of grants
     /// in one repository displaces no grant of another. Grants for single images are not counted,

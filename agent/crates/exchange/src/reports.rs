@@ -248,8 +248,8 @@ impl MemberReports {
             let asked_at = Instant::now();
             let reply = self.ask_for_report(member).await;
             // A member that sends no report may be restarting. Gossip has until this deadline to
-            // show that the member has left. `Unsupported` means that the member has closed the
-            // stream without a reply. In that case the roster is checked without waiting.
+            // show that the member has left. A member that has closed the stream without a reply
+            // (`Unsupported`) may just be too old to know the request, so it gets no extra time.
             let deadline = match reply {
                 MemberResponse::Replied(_) => return Some((member, reply)),
                 MemberResponse::Unsupported => asked_at,

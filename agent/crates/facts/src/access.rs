@@ -6,7 +6,9 @@
 //! the request lists, and then calls `may_serve`.
 //!
 //! A fact is stored under a `Scope`, which is one repository or a whole server, and a `Subject`,
-//! which says what the fact is about.
+//! which says what the fact is about. A grant for a repository has the subject `Access`, and a
+//! refusal withdraws that fact. A grant for only some of its content has the subject
+//! `NarrowAccess`.
 //!
 //! The principle is that a client gets no more than the upstream last gave it:
 //!

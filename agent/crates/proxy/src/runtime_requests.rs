@@ -87,8 +87,9 @@ pub(crate) fn reply_for_test_image(
     }
     // docker and CRI-O begin the test with `/v2/`. That request names no image, so it has gone to
     // the registry, which has responded with a challenge. The agent has recorded the challenge in
-    // two places, and must remove it from both. In `mirror_challenges` it would count as a failed
-    // sign-in, and in `challenges` as the refusal of a private image.
+    // two places, and must remove it from both. A health check would report the entry in
+    // `mirror_challenges` as a failed sign-in. `darter why` would take the entry in `challenges`
+    // for the refusal of a private image.
     let host = client_request.contacted_server.authority();
     metrics.misses.mirror_challenges.forget_challenge(&host);
     metrics

@@ -66,8 +66,8 @@ impl CredentialHash {
     }
 
     /// Mixes a URL's query into the hash, because a query may contain credentials. Some callers
-    /// pass a text that is no query, to get a hash that no set of headers has. For example,
-    /// `credentials_file` passes the path of a pull-through cache's URL.
+    /// pass another text, to get a hash that no client's headers can have. For example, the tokens
+    /// for the password in a `credentials_file` are cached under such a hash.
     #[must_use]
     pub fn with_query(self, query: Option<&str>) -> Self {
         match query {

@@ -77,9 +77,9 @@ impl Activity {
     }
 
     /// Counts a request or a tunnel, until the result is dropped.
-    pub(crate) fn track_request_or_tunnel(&self) -> UseGuard {
+    pub(crate) fn track_request_or_tunnel(&self) -> RequestOrTunnelGuard {
         *lock(&self.state).request_and_tunnel_count.get_or_insert(0) += 1;
-        UseGuard {
+        RequestOrTunnelGuard {
             activity: self.clone(),
         }
     }
@@ -124,11 +124,11 @@ impl Activity {
 }
 
 /// Counts one request or tunnel on a connection, until it is dropped.
-pub(crate) struct UseGuard {
+pub(crate) struct RequestOrTunnelGuard {
     activity: Activity,
 }
 
-impl Drop for UseGuard {
+impl Drop for RequestOrTunnelGuard {
     fn drop(&mut self) {
         let mut state = lock(&self.activity.state);
         state.request_and_tunnel_count = state.request_and_tunnel_count.map(|count| count - 1);

@@ -56,9 +56,9 @@ impl PullIo {
         } else if downloader.awaits_holders() {
             Wait::Home
         } else if is_paused || downloader.node_has_open_run() {
-            // A pause after a failed request was handled above. This one was ordered by the home,
-            // for example while the upstream is preparing another node's response. An open run may
-            // be another pull's, and counts because all pulls share the node's limit on runs.
+            // No request has failed, so a pause here comes from the home, for example while the
+            // upstream is preparing another node's response. An open run that fetches other pieces,
+            // even for another pull, delays this piece too, because the node limits its runs.
             Wait::Upstream
         } else if has_neighbours {
             // The neighbours download the blob too, and none of them has the piece yet.
