@@ -41,7 +41,8 @@ impl ModelFetch<'_> {
             progress,
             ..
         } = self;
-        let resumption = Resumption::load(context, entry_name, progress, previous, record).await?;
+        let completed_earlier =
+            Resumption::load(context, entry_name, progress, previous, record).await?;
         let mut download = Download::new(context, entry_name, client, progress).await?;
         // This lets the download compute the task of each file that is too short for the swarm. The
         // cluster saves such files as documents.
@@ -49,7 +50,7 @@ impl ModelFetch<'_> {
         // The download compares its files with those of the previous revision, unless the entry has
         // been changed to another model since.
         download.set_previous_if_same_source(previous, record);
-        record.files = folder::fetch(&download, revision, &resumption).await?;
+        record.files = folder::fetch(&download, revision, &completed_earlier).await?;
         record.documents =
             folder::store_hub_documents(context, entry_name, self.model.take_documents()).await?;
         // In the background, the proxy has also cached each file that is too short for the swarm.
@@ -78,9 +79,12 @@ impl ModelFetch<'_> {
         // This fails before any download if the revision is larger than the cache can pin.
         self.client
             .add_to_total(revision.total_known_bytes(), progress)?;
-        let resumption = Resumption::load(context, entry_name, progress, previous, record).await?;
+        let completed_earlier =
+            Resumption::load(context, entry_name, progress, previous, record).await?;
         // This fetches only the files that no earlier attempt has left in the cache.
-        record.files = resumption.reuse_or_fetch_all(revision, &self).await?;
+        record.files = completed_earlier
+            .reuse_or_fetch_all(revision, &self)
+            .await?;
         let file_tasks = record
             .files
             .iter()

@@ -93,6 +93,7 @@ impl Downloader {
         let group_size = self.batch_group_size(neighbour);
         // The batch ends at the end of the aligned group that `first` is in.
         let count = (group_size - first.0 % group_size).min(count_max);
+        // After a piece from the sender's stripe comes a piece from another holder's stripe.
         if count == 1 || self.is_striped(first) {
             return batch::single(first);
         }
@@ -127,7 +128,8 @@ impl Downloader {
                 .any(|(_, offered)| is_downloading(offered))
         {
             let remaining_pieces = self.pieces.missing_and_unrequested().count();
-            count = (count / 2).min(remaining_pieces / self.tuning.downloads as u32);
+            let download_slot_count = self.tuning.downloads as u32;
+            count = (count / 2).min(remaining_pieces / download_slot_count);
         }
         batch::allowed_piece_count(&self.geometry, count.max(count_min))
     }

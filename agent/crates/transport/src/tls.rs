@@ -149,10 +149,10 @@ impl MemberVerifier {
             identity::verify_member(&self.keys, certificate, intermediates),
             &self.dialled,
         ) {
-            (Ok(signer), Some((expected, _))) if *expected != signer.node() => {
+            (Ok(member), Some((expected, _))) if *expected != member.node() => {
                 CertificateRefusal::WrongMember {
                     expected: *expected,
-                    found: signer.node(),
+                    found: member.node(),
                 }
             }
             (Ok(_), _) => return Ok(()),
@@ -204,9 +204,9 @@ impl ServerCertVerifier for MemberVerifier {
         if signature.scheme != SignatureScheme::ED25519 {
             return Err(CertificateError::BadEncoding.into());
         }
-        let signer = identity::parse_unverified_identity(certificate)
+        let claimed_identity = identity::parse_unverified_identity(certificate)
             .map_err(|_| CertificateError::BadEncoding)?;
-        let spki = rustls::sign::public_key_to_spki(&alg_id::ED25519, signer.public_key);
+        let spki = rustls::sign::public_key_to_spki(&alg_id::ED25519, claimed_identity.public_key);
         verify_tls13_signature_with_raw_key(
             message,
             &spki,

@@ -143,7 +143,8 @@ impl PlannedRange {
         }
         // The module `prefetch` tracks which layers a client requests. It knows a layer by the
         // layer's own task ID, so it would not recognise the request for the excerpt. The client's
-        // original request is therefore recorded here.
+        // original request is therefore recorded here. Dropping the returned guard also records
+        // that request as ended.
         if self.form == Form::Excerpt {
             drop(prefetch::record_request(pulls, request));
         }
@@ -418,27 +419,29 @@ impl RequestedBlob {
         let stored = self.pulls.context.store.peek(&first);
         let own_quarters = stored.map(|(_, pieces)| quarters(&pieces));
         let mut quarters_per_holder = self.announced_quarters(&first).chain(own_quarters);
-        quarters_per_holder.any(|quarters| self.may_include_start(quarters))
+        quarters_per_holder.any(|quarters| self.may_have_earlier_bytes(quarters))
     }
 
     /// Like [`Self::knows_holder_of_start`], but also asks the members, because gossip may have
     /// dropped a holder's announcement.
     pub(super) async fn finds_holder_of_start(&self) -> bool {
-        let may_have_start = |progress| match progress {
-            SearchProgress::Holder(holder) => ready(self.may_include_start(quarters(&holder.have))),
+        let is_possible_holder = |progress| match progress {
+            SearchProgress::Holder(holder) => {
+                ready(self.may_have_earlier_bytes(quarters(&holder.have)))
+            }
             _ => ready(false),
         };
         let search = self.pulls.find_holders(self.first_task());
         let search = search
             .take_while(|progress| ready(*progress != SearchProgress::ResponsiveMembersAnswered));
-        self.knows_holder_of_start() || search.any(may_have_start).await
+        self.knows_holder_of_start() || search.any(is_possible_holder).await
     }
 
     /// Returns whether a holder of `quarters` quarters of [`Self::first_task`] may have all bytes
     /// before the requested range. Quarters are rounded down, so the holder may have up to one
     /// quarter more. Quarters of a first part count as quarters of the whole file, which can only
     /// err towards `true`.
-    fn may_include_start(&self, quarters: u8) -> bool {
+    fn may_have_earlier_bytes(&self, quarters: u8) -> bool {
         let bytes_before = u128::from(self.request.range.start);
         let quarters_before =
             bytes_before * u128::from(QUARTERS_ALL) / u128::from(self.request.length);

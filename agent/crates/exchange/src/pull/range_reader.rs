@@ -224,6 +224,8 @@ impl RangeReader {
                     continue;
                 }
             }
+            // Some reads must not become stream-only on a slow disk: one that is meant to fill the
+            // cache, and a resumed download, whose digest can be checked only on the stored blob.
             if let Some(request) = self.request_if_responsible()
                 && RangeRead::new(request, request.range.clone())
                     .needs_stored_copy(self.pulls.sizes())
@@ -303,6 +305,7 @@ impl RangeReader {
             interruption.tried.push(step);
             let opened = match step {
                 Continuation::Parts => self.rest_in_parts(),
+                // Unlike `Continuation::Upstream`, this also reports that the cache has failed.
                 Continuation::BypassCache(time_limit) => {
                     let task = self.read.task();
                     let error = error.as_ref().map(tracing::field::display);

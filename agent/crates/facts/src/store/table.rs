@@ -71,7 +71,7 @@ impl FactTable {
         self.scopes.get(scope)?.get(subject)
     }
 
-    /// Returns a fact for each of `subjects`. It is empty if nothing is known about its subject.
+    /// Returns a fact for each of `subjects`. A subject that the table lacks gets an empty fact.
     pub(super) fn facts(
         &self,
         scope: &Scope,
@@ -99,6 +99,7 @@ impl FactTable {
         }
         let before = self.get(scope, &subject).cloned();
         let mut merged = before.clone().unwrap_or_default();
+        // A stored time that lies far in the future would override every later response.
         merged.clamp_times(now);
         merged.merge(fact);
         // Eviction runs in another tokio task. Until it has run, new subjects are accepted as long
@@ -224,8 +225,9 @@ impl FactTable {
                 };
                 // A repository with manifests has images. Other repositories have files or models.
                 let is_needed_for_image = is_needed && (has_manifests || is_server_scope);
-                // Few facts describe no content: grants, for example, and the repository's name.
-                // The facts about content are useless without those few, and so are evicted first.
+                // A fact is about content if it has a digest or a saved response. Such facts are
+                // useless without the few others, such as grants and the repository's name, and so
+                // are evicted before those.
                 let is_contentless = digest.is_none() && fact.response().is_none();
                 // The fact with the lowest rank is evicted first, and `false` ranks below `true`.
                 let rank = (

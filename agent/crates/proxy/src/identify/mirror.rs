@@ -50,7 +50,7 @@ pub(crate) fn api_server(registry: Server) -> Result<Server, ServerError> {
 #[derive(Debug)]
 struct ViaRegistry {
     /// The registry in whose place it is asked.
-    behind: HostPattern,
+    replaced_registry: HostPattern,
     /// The pull-through cache's own server.
     server: Server,
     /// The path that replaces [`API_ROOT_PATH`] (`/v2`).
@@ -83,9 +83,9 @@ pub(super) struct MirroredRequest {
 impl Mirror {
     /// Validates the settings.
     pub(super) fn new(settings: &MirrorSettings) -> Result<Self, ServerError> {
-        let via = settings.via.iter().map(|(behind, url)| {
+        let via = settings.via.iter().map(|(replaced_registry, url)| {
             Ok(ViaRegistry {
-                behind: behind.clone(),
+                replaced_registry: replaced_registry.clone(),
                 server: api_server(Server::from_url(url)?)?,
                 base_path: url.path().trim_end_matches('/').to_owned(),
             })
@@ -178,7 +178,10 @@ impl Mirror {
     /// `named`, if there is one. The `LinkMap` maps the URLs in that cache's responses back to
     /// paths of the agent.
     pub(super) fn pull_through_url(&self, named: &Server, url: &Uri) -> Option<(Uri, LinkMap)> {
-        let via = self.via.iter().find(|via| named.matches(&via.behind))?;
+        let via = self
+            .via
+            .iter()
+            .find(|via| named.matches(&via.replaced_registry))?;
         let path = rebase_path(url.path(), &via.base_path) + &query_suffix(url);
         Some((via.server.url(&path)?, link_map(&via.base_path)))
     }
@@ -186,19 +189,24 @@ impl Mirror {
     /// Returns the name by which the pull-through cache in front of `named` knows that registry, if
     /// there is such a cache.
     pub(super) fn pull_through_namespace(&self, named: &Server) -> Option<PullThroughNamespace> {
-        let named_via = self.via.iter().find(|via| named.matches(&via.behind))?;
+        let named_via = self
+            .via
+            .iter()
+            .find(|via| named.matches(&via.replaced_registry))?;
         let name = named
             .authority()
             .parse::<HostPort>()
             .ok()?
             .image_name_host();
-        let is_other_registry = |via: &ViaRegistry| via.behind.host.image_name_host() != name;
+        let is_other_registry =
+            |via: &ViaRegistry| via.replaced_registry.host.image_name_host() != name;
         let mut with_same_url = self
             .via
             .iter()
             .filter(|via| via.server == named_via.server && via.base_path == named_via.base_path);
+        let shares_url_with_other_registry = with_same_url.any(is_other_registry);
         Some(PullThroughNamespace {
-            is_ambiguous: with_same_url.any(is_other_registry),
+            is_ambiguous: shares_url_with_other_registry,
             name: name.to_string(),
         })
     }
@@ -218,7 +226,10 @@ impl Mirror {
         // `remote`.
         let remote_replaces_docker_hub = treats_mirror_as_docker_hub
             && self.is_remote_explicit
-            && !self.via.iter().any(|via| named.matches(&via.behind));
+            && !self
+                .via
+                .iter()
+                .any(|via| named.matches(&via.replaced_registry));
         // `DOCKER_HUB_HOSTS` has all names of Docker Hub, and `docker.io` is the first.
         let serves_named_registry = |remote: &&Server| {
             remote.address() == named.address()

@@ -80,6 +80,7 @@ where
         return;
     };
     let (mut incoming, mut outgoing) = connection.split();
+    // A failure to send means that the requester has left, which `PullError::Abandoned` stands for.
     let send_all = async {
         let mut chunks = open(parse(&request)?).await?;
         let sent = send_json(&mut outgoing, &Ok::<(), ()>(())).await;
