@@ -245,9 +245,10 @@ impl Service {
         let Ok(mut successor) = successor else {
             return Ok(None);
         };
-        // The module `hot_restart` has a table of these steps. The *inheritance* is what the
-        // successor takes over, such as the listening sockets. To *release* is to unlock the cache
-        // and leave the cluster.
+        // The successor asks for its *inheritance*, which is what it takes over, such as the
+        // listening sockets. It is *prepared* once it has all of its listeners. This agent then
+        // *releases*: it unlocks the cache and leaves the cluster. The module `hot_restart` has a
+        // table of these steps.
         let started = async {
             successor.expect_step(Step::Ask).await?;
             successor.send_inheritance(&self.agent.inheritance).await?;

@@ -168,6 +168,7 @@ impl UpstreamRuns {
         let actions = self.start(lease, span, now);
         if let Some(run) = self.runs.get_mut(&RunId(self.last_run_id)) {
             run.scattered_pieces_left = Some(pieces);
+            // A scattered run is read without waiting for credit.
             run.credited_piece_count = span.count;
         }
         actions
@@ -205,9 +206,10 @@ impl UpstreamRuns {
         self.runs.values().any(Run::reads_whole_blob)
     }
 
-    /// Records that the registry has not started to respond to a run. If the registry has served
-    /// part of the blob quickly, it has the blob. The run then does not count as preparing, and
-    /// times out after `FIRST_BYTE_TIMEOUT`.
+    /// Records that the registry has not started to respond to a run. The code that does the IO
+    /// repeats this while it waits, and each time the run's `FIRST_BYTE_TIMEOUT` starts again. But
+    /// if the registry has served part of the blob quickly, it has the blob. The run then does not
+    /// count as preparing, and its timeout keeps running.
     pub(super) fn record_preparing(&mut self, run: RunId, now: Instant) {
         if let Some(state) = self.runs.get_mut(&run)
             && !self.has_responded_quickly
@@ -618,7 +620,9 @@ impl UpstreamRuns {
             // reports. Any other lease ends by itself, once the home learns that all pieces of that
             // lease are stored.
             self.queue_release(state.lease.filter(|_| state.has_unreported_pieces), None);
-            if state.next_piece < state.pieces.end() || state.extent == ResponseExtent::BeyondRun {
+            let has_response_left =
+                state.next_piece < state.pieces.end() || state.extent == ResponseExtent::BeyondRun;
+            if has_response_left {
                 actions.push_back(Action::StopRun { run });
             }
         }

@@ -203,7 +203,7 @@ pub struct RegistryMirror {
     /// The registry, as scheme and authority, for requests that do not name one. A request names
     /// one with the query parameter `ns`, as containerd's do. With `None`, requests that name none
     /// are refused. The default, Docker Hub, applies only if the client is docker. A value that the
-    /// operator has set applies to all clients.
+    /// operator has set applies to all clients. `Config::is_set_explicitly` tells the two apart.
     pub remote: Option<http::Uri>,
     /// Whether mirror requests bypass the swarm.
     pub direct: bool,

@@ -208,9 +208,10 @@ impl Commander {
             // shared only among the clients of one upstream (`TaskId::claimed`). Such an ID
             // combines a SHA-256 digest with a hash of the upstream, and release 0.1.0 takes it for
             // a SHA-512 digest.
+            let id_as_digest = *whole_task.digest();
             let id_includes_upstream = whole_task
                 .content()
-                .is_some_and(|digest| digest != *whole_task.digest());
+                .is_some_and(|content_digest| content_digest != id_as_digest);
             works_on_release_0_1_0 &= stored_as.len() == 1 && !id_includes_upstream;
             let fetch = |(task, length)| Command::Fetch { task, length };
             commands.extend(stored_as.into_iter().map(fetch));
@@ -330,6 +331,7 @@ fn select_ranked(
         NodeSelector::All | NodeSelector::Labels(_) => ranked.collect(),
         // The count includes this node.
         NodeSelector::Count(count) => ranked.take(count.get() - 1).collect(),
+        // Gossip carries a hash of a zone's name, which `zone_number` computes.
         NodeSelector::Zone(zone) => ranked
             .filter(|member| member.zone == zone_number(zone))
             .collect(),
@@ -428,8 +430,8 @@ mod tests {
         }
     }
 
-    /// `OpeningFrame` as the first build of release 0.1.0 (commit 7d49ef7) decodes it. That build
-    /// has no variant for commands.
+    /// `OpeningFrame` as the first build of release 0.1.0 (commit 7d49ef7) decodes it. Unlike the
+    /// later build of that release, it has no variant for commands.
     #[derive(Debug, serde::Deserialize)]
     enum LegacyOpeningFrame {
         _Call,

@@ -103,14 +103,14 @@ fn load_schedule(schedule: &mut Schedule, blocks: [&Block; LANES]) {
         // `lane + 4` in its high half. The unpack instructions work on each half separately.
         let row =
             |lane| _mm256_shuffle_epi8(cast([quarter(lane), quarter(lane + 4)]), byte_swap_mask);
-        let a = row(0);
-        let b = row(1);
-        let c = row(2);
-        let d = row(3);
-        let ab_low = _mm256_unpacklo_epi32(a, b);
-        let cd_low = _mm256_unpacklo_epi32(c, d);
-        let ab_high = _mm256_unpackhi_epi32(a, b);
-        let cd_high = _mm256_unpackhi_epi32(c, d);
+        let row_a = row(0);
+        let row_b = row(1);
+        let row_c = row(2);
+        let row_d = row(3);
+        let ab_low = _mm256_unpacklo_epi32(row_a, row_b);
+        let cd_low = _mm256_unpacklo_epi32(row_c, row_d);
+        let ab_high = _mm256_unpackhi_epi32(row_a, row_b);
+        let cd_high = _mm256_unpackhi_epi32(row_c, row_d);
         *words = [
             _mm256_unpacklo_epi64(ab_low, cd_low),
             _mm256_unpackhi_epi64(ab_low, cd_low),

@@ -279,7 +279,8 @@ impl Upstream {
         host: &str,
         port: u16,
     ) -> Result<UpstreamStream, UpstreamError> {
-        // A *raw* connection carries any bytes, as opposed to plain HTTP.
+        // A *raw* connection carries any bytes, usually the client's TLS. So the outbound proxy of
+        // `HTTPS_PROXY` applies to it, and not that of `HTTP_PROXY`.
         let is_raw = true;
         Ok(self
             .egress
@@ -327,7 +328,11 @@ impl Upstream {
         }
         let send = || self.exchange(request, UpstreamRequestBody::new(Full::new(body.clone())));
         match send().await {
-            Err(UpstreamError::HttpTransport { source, .. }) if was_closed(&source) => send().await,
+            Err(UpstreamError::HttpTransport { source, .. })
+                if was_closed_or_timed_out(&source) =>
+            {
+                send().await
+            }
             response => response,
         }
     }
@@ -434,7 +439,7 @@ fn to_upstream_error(server: &Server, error: hyper_util::client::legacy::Error) 
 }
 
 /// Returns whether the connection closed or timed out before the response began.
-fn was_closed(error: &hyper_util::client::legacy::Error) -> bool {
+fn was_closed_or_timed_out(error: &hyper_util::client::legacy::Error) -> bool {
     cause::<hyper::Error>(error)
         .is_some_and(|http| http.is_incomplete_message() || http.is_canceled())
         || cause::<std::io::Error>(error)

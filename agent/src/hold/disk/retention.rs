@@ -60,8 +60,9 @@ struct OldRevision {
     age: Duration,
     /// Whether this sweep is the first to see it as old.
     is_first_sweep: bool,
-    /// Whether its entry has no current revision, as after the entry was renamed or one of its
-    /// files was found damaged. The entry's next revision may reuse the files of this old revision.
+    /// Whether its entry has no current revision, as after the entry and its directory were
+    /// renamed, or one of its files was found damaged. The entry's next revision may reuse the
+    /// files of this old revision.
     awaits_next_revision: bool,
     /// Whether the node has rebooted since the revision was replaced.
     has_rebooted: bool,
@@ -271,6 +272,7 @@ impl FolderDisk {
     /// Returns whether an entry's last fetch made a folder, and the entry has no current revision
     /// now.
     fn awaits_next_revision(&self, name: &str) -> bool {
+        // Only the files of a folder are stored outside the cache.
         self.current_directory(name).is_none()
             && self
                 .read_record(name)

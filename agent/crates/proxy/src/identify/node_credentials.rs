@@ -144,8 +144,8 @@ pub(super) fn node_identity_for(
     let may_receive_password = *registry == client_request.named_server
         && upstream.is_same_server(client_request.url(), &https_url)
         && client_request.url().query().is_none();
-    // A request is *anonymized* if the agent has removed the client's credentials from it, because
-    // they are meant for another server.
+    // The agent withholds a client's credentials if they are meant for another server. Such a
+    // request does not get the node identity either.
     if !may_receive_password || !client_request.is_read() || client_request.is_anonymized() {
         return None;
     }

@@ -19,6 +19,7 @@ pub(crate) const CONNECTION_LIMITS: ConnectionLimits = ConnectionLimits {
     // Many machines may share one IP address, as behind NAT, so one address may use most of the
     // slots.
     slots_per_address: CONNECTIONS_MAX / 4 * 3,
+    // For eviction, a client counts as idle while it leaves pending data unread.
     idle_since: Activity::stalled_since,
     evictable_after: Duration::from_secs(90),
     stall_timeout: Duration::from_secs(30 * 60),
