@@ -4,7 +4,8 @@
 //! Kubernetes keeps the old pod until the new one has run for a while. If the old pod became
 //! unready in that time, the DaemonSet controller would delete it and go on to the next node. A bad
 //! release would then reach all nodes. So the standby keeps its pod ready when the successor
-//! crashes or hangs.
+//! crashes or hangs. It starts an agent again after a crash, and serves the admin port during a
+//! hang.
 
 use std::net::{SocketAddr, TcpListener};
 use std::sync::Arc;
@@ -37,8 +38,9 @@ pub(super) struct Standby {
     /// The key that keeps the sealed URLs and tokens of clients valid from one agent to the next
     /// (see [`Inheritance`]).
     sealing_key: [u8; 32],
-    /// The sending end of the channel to the successor. If the successor is replaced in turn, it
-    /// passes the receiving end on. The channel closes when no agent has the receiving end.
+    /// The sending end of the channel to the successor. The standby only waits for the channel to
+    /// close, which happens when no agent has the receiving end. If the successor is replaced in
+    /// turn, it passes that end on.
     back_channel: BackChannelSender,
     admin: Arc<AdminState>,
 }
@@ -91,9 +93,9 @@ impl Standby {
     /// Serves the admin port while the successor does not. Never returns.
     ///
     /// The kubelet's probes for both the old and the new pod go to that port. The standby responds
-    /// to the old pod's probes with success. It fails the new pod's startup probe
-    /// (`/livez?started`), as does any agent that has stopped accepting clients. So the kubelet
-    /// restarts only the successor.
+    /// to the old pod's probes with success. It responds to the new pod's startup probe
+    /// (`/livez?started`) with an error, as does any agent that has stopped accepting clients. So
+    /// the kubelet restarts only the successor.
     async fn answer_for_hung_successor(&self) {
         let address = self.setup.config.admin.listen;
         let mut listeners = self.listeners.iter();

@@ -63,8 +63,8 @@ fn lookup_keys(image: &ImageReference) -> Vec<String> {
     let host_as_written = image.registry.iter().map(ToString::to_string);
     let hosts = host_as_written.chain([name.registry().to_owned()]);
     let host_keys = hosts.flat_map(|host| [host.clone(), format!("https://{host}")]);
-    let docker_hub_key =
-        (name.registry() == DOCKER_HUB_HOSTS[0]).then(|| DOCKER_HUB_KEY.to_owned());
+    let [docker_io, ..] = DOCKER_HUB_HOSTS;
+    let docker_hub_key = (name.registry() == docker_io).then(|| DOCKER_HUB_KEY.to_owned());
     // `qualified_repository()` includes the registry, as in `docker.io/library/alpine`.
     let paths = iter::successors(Some(name.qualified_repository()), |path| {
         let (parent, _) = path.rsplit_once('/')?;

@@ -1,7 +1,8 @@
 //! Section `hold`: the images, models and files that selected nodes must always have.
 //!
 //! A `source` or `nodes` that does not parse disables only its own entry, and leaves the
-//! configuration valid. A missing `source`, or a value that is too long, makes it invalid.
+//! configuration valid. A missing `source`, or a value that is too long, makes the whole
+//! configuration invalid.
 
 use std::path::PathBuf;
 use std::time::Duration;

@@ -220,14 +220,15 @@ impl Keeper {
                 {
                     problem = Some(error);
                     let name = &order.image.name;
-                    let root = order.image.root();
-                    unplaced
-                        .retain(|other| (&other.image.name, other.image.root()) != (name, root));
+                    let top_manifest = order.image.root();
+                    unplaced.retain(|other| {
+                        (&other.image.name, other.image.root()) != (name, top_manifest)
+                    });
                     unplaced.push(order);
                 }
             }
             if is_round {
-                problem = self.resend_orders().await.or(problem);
+                problem = self.resend_ledger_orders().await.or(problem);
             }
             if is_round || problem.is_some() {
                 *lock(&self.too_few_keepers_message) = problem.map(|error| error.to_string());
@@ -269,9 +270,9 @@ impl Keeper {
             .collect()
     }
 
-    /// Sends this node's orders to their keepers again. Returns an error if an order has too few
+    /// Places the orders in this node's ledger again. Returns an error if an order has too few
     /// keepers.
-    async fn resend_orders(&self) -> Option<KeepError> {
+    async fn resend_ledger_orders(&self) -> Option<KeepError> {
         let orders: Vec<KeepOrder> = self
             .ledger
             .lock()
@@ -363,6 +364,7 @@ impl Keeper {
             Some(member) => {
                 let reply = request_keep(&self.members, member, order).await;
                 if reply == Some(KeepReply::Done) {
+                    // The keeper needs the facts about the image to serve it in an outage.
                     recorded::send_facts_to(&self.inventory.facts, member, &order.image).await;
                 }
                 reply

@@ -1,5 +1,5 @@
 //! Tells the operator how to make a runtime reload its configuration files. darter prints these
-//! steps and does not take them, because a restart stops containers on some hosts.
+//! steps and does not take them, because a restart of docker may stop all containers.
 
 use std::path::Path;
 

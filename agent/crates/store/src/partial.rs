@@ -1,9 +1,9 @@
 //! The two open files of a blob, partial or complete: the data file, in which each piece is written
 //! at its final offset, and the journal, which has a record with the proof of each written piece.
 //!
-//! The files are open only while an operation or a reader uses the blob. A cache of thousands of
-//! idle blobs holds no descriptors, and a file that another program has deleted is detected at the
-//! blob's next use.
+//! The files are normally open only while an operation or a reader uses the blob. A cache of
+//! thousands of idle blobs holds no descriptors, and a file that another program has deleted is
+//! detected at the blob's next use.
 //!
 //! A new blob may have pieces in a write buffer instead of the files. Those pieces are in memory,
 //! and are lost when the blob's files are closed.
@@ -41,8 +41,8 @@ pub(super) struct BlobFiles {
     pub(super) geometry: Geometry,
     /// The data file.
     data: File,
-    /// Counts the disk space of a deleted data file until that file is closed. This field must be
-    /// declared after `data`, because fields are dropped in order.
+    /// Set if the data file is deleted while it is open. It counts the file's disk space until the
+    /// file is closed, so it must be declared after `data`: fields are dropped in order.
     deleted_file_space: OnceLock<DeletedOpenFileShare>,
     /// The offset of the blob in `data`. It is 0 unless `data` is a file that the agent has written
     /// for the `hold` list (see `held_files`). The store never writes to such a file.
@@ -179,8 +179,8 @@ impl BlobFiles {
     }
 
     /// Records in the journal whether only some ranges of the blob are wanted. The flag matters
-    /// only after a downgrade: it makes releases up to 0.2.0 drop the blob, and not allocate disk
-    /// space for its whole length (see `journal::SPARSE_MAGIC`).
+    /// only after a downgrade: it makes releases up to 0.2.0 drop the blob. They would otherwise
+    /// allocate disk space for its whole length (see `journal::SPARSE_MAGIC`).
     pub(super) fn set_journal_sparse_flag(&self, is_sparse: bool) -> io::Result<()> {
         let header = if is_sparse {
             journal::encode_sparse_header(&self.task, &self.geometry)
@@ -464,7 +464,8 @@ impl BlobFiles {
     }
 
     /// Forgets the checks if they are too old, as closing and reopening the files would. Call it
-    /// for files that stay open while no reader uses them.
+    /// for files that stay open while no reader uses them, as `writeback` keeps those of an
+    /// offloaded blob.
     pub(super) fn expire_checks(&self) {
         lock(&self.checked).expire();
     }

@@ -163,7 +163,9 @@ impl OtherHomes {
 }
 
 impl Swarm {
-    /// Whether any member is pulling the task through this home.
+    /// Whether any member is pulling the task through this home. While this process is *stalled*
+    /// (frozen, or starved of CPU), members may move to another home. So only those that have
+    /// registered since the last stall count.
     fn has_pulling_member(&self, now: Instant) -> bool {
         now.saturating_duration_since(self.last_used) < times::TIMEOUT
             && self
@@ -227,8 +229,7 @@ impl Swarm {
             .members
             .range(first..)
             .chain(self.members.range(..first));
-        // While this process is stalled (frozen, or starved of CPU), members may move to another
-        // home. So only those that have registered since the last stall are listed.
+        // The members from before a stall may have moved (see `has_pulling_member`).
         let ids = ring
             .filter(|(_, member)| member.has_registered_since_stall)
             .map(|(node, _)| *node);
@@ -288,7 +289,7 @@ impl Swarm {
             claims.insert(piece);
         }
         let is_direct = true;
-        self.cede_to(from, claims, &stored_pieces, me, is_direct, now);
+        self.apply_claims(from, claims, &stored_pieces, me, is_direct, now);
         // A fetcher that the rival lists, and that has stopped renewing its lease here, has moved
         // to the rival.
         self.leases.release_moved_fetchers(
@@ -323,7 +324,7 @@ impl Swarm {
                 // Relayed claims do not say which of the pieces are stored.
                 let stored_pieces = Bitmap::new(claims.pieces());
                 let is_direct = false;
-                self.cede_to(other, claims, &stored_pieces, me, is_direct, now);
+                self.apply_claims(other, claims, &stored_pieces, me, is_direct, now);
             }
         }
         true
@@ -335,7 +336,7 @@ impl Swarm {
     /// in progress when its fetcher moved to this home, its lease loses only `stored_pieces`. That
     /// run probably began under the rival, which still expects the run's other pieces from it.
     /// `is_direct` is false if a third home has relayed the claims.
-    fn cede_to(
+    fn apply_claims(
         &mut self,
         home: NodeId,
         claims: Bitmap,
@@ -369,8 +370,7 @@ impl Swarm {
                 // return to it.
                 self.leasing_deferred_until = Some(now + times::GONE);
             }
-            // A lease of this home includes a claimed piece only if it was granted before this home
-            // learned of the claim.
+            // Earlier claims were ceded when they arrived.
             self.leases.cede_to_other_home(&new_claims, stored_pieces);
         }
         let members = other_homes

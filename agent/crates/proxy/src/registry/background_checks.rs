@@ -59,9 +59,9 @@ pub(super) async fn check_platform_access(request: &RegistryRequest<'_>, index: 
     let client_request = request.client_request;
     let repository = &request.repository;
     let authorizer = &request.services.authorizer;
-    // The condition on `needs_revalidation` excludes the requests of `crate::confirm`, which have
-    // `no-cache`. With those, the agent confirms images that containerd already has, and it then
-    // asks for each platform's manifest anyway, at a limited rate.
+    // `needs_revalidation` is true for a request with `no-cache`. Excluding those leaves out the
+    // agent's own requests for images that containerd already has (`crate::confirm`). For such an
+    // image, the agent asks for each platform's manifest anyway, at a limited rate.
     let should_check = index.media_type.is_index()
         && client_request.method == Method::HEAD
         && !client_request.needs_revalidation()
@@ -77,6 +77,8 @@ pub(super) async fn check_platform_access(request: &RegistryRequest<'_>, index: 
         return;
     };
     let state = request.state;
+    // This identifies the client's credentials. Unlike a token, it usually stays the same from one
+    // pull to the next.
     let identity = request.principal().identity;
     for digest in images
         .confirmer()
@@ -109,10 +111,10 @@ pub(super) async fn check_platform_access(request: &RegistryRequest<'_>, index: 
         state.access_checks.spawn(async move {
             let (repository, ..) = &key;
             authorizer.check(&upstream_request, repository, item).await;
-            if authorizer
+            let was_granted = authorizer
                 .granted_at_even_if_ended(&upstream_request, repository, item)
-                .is_some()
-            {
+                .is_some();
+            if was_granted {
                 granted_manifests.insert(key, ());
             }
         });

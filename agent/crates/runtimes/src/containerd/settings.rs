@@ -58,7 +58,7 @@ pub(super) struct ContainerdSettings {
 
 impl ContainerdSettings {
     /// Reads files and their imports in containerd's order.
-    pub(super) fn read(root: &FsRoot, files: &[PathBuf]) -> anyhow::Result<Self> {
+    pub(super) fn read(host_fs: &FsRoot, files: &[PathBuf]) -> anyhow::Result<Self> {
         let mut pending = files.to_vec();
         let mut seen_paths = BTreeSet::new();
         let mut parsed_files = Vec::new();
@@ -67,7 +67,7 @@ impl ContainerdSettings {
             if seen_paths.len() == FILES_MAX || !seen_paths.insert(path.clone()) {
                 continue;
             }
-            let Some(text) = root.read(&path)? else {
+            let Some(text) = host_fs.read(&path)? else {
                 continue;
             };
             // `parse_toml` is called only for its error, which names the file. The document comes
@@ -82,7 +82,7 @@ impl ContainerdSettings {
             {
                 let parent_dir = path.with_file_name("");
                 let import = parent_dir.join(import.as_str().unwrap_or_default());
-                pending.extend(root.files_matching_glob(&resolve_dot_dots(&import))?);
+                pending.extend(host_fs.files_matching_glob(&resolve_dot_dots(&import))?);
             }
             parsed_files.push(ConfigFile {
                 path,
@@ -289,10 +289,14 @@ impl ContainerdSettings {
         Ok(())
     }
 
-    /// Returns the edit that sets `config_path` to `folder`. The edit goes into the last file that
-    /// configures the CRI plugin, or else into the first file. If there is no such file, or it is
-    /// blank, the edit writes `default_file` anew.
-    pub(super) fn change_for_config_path(&self, default_file: &Path, folder: &str) -> ConfigChange {
+    /// Returns the edit that sets `config_path` to `certs_dir`. The edit goes into the last file
+    /// that configures the CRI plugin, or else into the first file. If there is no such file, or it
+    /// is blank, the edit writes `default_file` anew.
+    pub(super) fn change_for_config_path(
+        &self,
+        default_file: &Path,
+        certs_dir: &str,
+    ) -> ConfigChange {
         let file = self
             .files
             .iter()
@@ -300,7 +304,7 @@ impl ContainerdSettings {
             .or(self.files.first());
         let Some(file) = file.filter(|file| !file.text.trim().is_empty()) else {
             let lines = format!(
-                "version = 2\n\n[plugins.\"{}\".registry]\nconfig_path = \"{folder}\"\n",
+                "version = 2\n\n[plugins.\"{}\".registry]\nconfig_path = \"{certs_dir}\"\n",
                 PLUGIN_V2
             );
             return ConfigChange {
@@ -315,9 +319,9 @@ impl ContainerdSettings {
         // Which edit works depends on the TOML syntax that the file uses for its tables. So each
         // edit is tried, and its result is parsed to see whether `config_path` is set.
         let changes = [
-            file.replace_value(folder),
-            file.insert_line(folder),
-            Some(file.append_table(folder)),
+            file.replace_value(certs_dir),
+            file.insert_line(certs_dir),
+            Some(file.append_table(certs_dir)),
         ];
         let is_effective = |change: &ConfigChange| {
             let Ok(document) = Document::parse(change.edited_file_text.clone()) else {
@@ -332,7 +336,7 @@ impl ContainerdSettings {
             let config_path = edited
                 .registry()
                 .and_then(|registry| registry.get("config_path"));
-            config_path.and_then(Item::as_str) == Some(folder)
+            config_path.and_then(Item::as_str) == Some(certs_dir)
         };
         changes
             .into_iter()
@@ -429,13 +433,13 @@ impl ConfigFile {
     }
 
     /// Returns the edit that replaces the value of an existing `config_path`.
-    fn replace_value(&self, folder: &str) -> Option<ConfigChange> {
+    fn replace_value(&self, certs_dir: &str) -> Option<ConfigChange> {
         let value_span = self.registry()?.get("config_path")?.span()?;
         let line = self.line_number(value_span.start);
         let mut edited_file_text = self.text.clone();
-        edited_file_text.replace_range(value_span, &format!("\"{folder}\""));
+        edited_file_text.replace_range(value_span, &format!("\"{certs_dir}\""));
         let instructions = format!(
-            "write config_path = \"{folder}\" in line {line} of {}",
+            "write config_path = \"{certs_dir}\" in line {line} of {}",
             self.path.display()
         );
         Some(ConfigChange {
@@ -446,7 +450,7 @@ impl ConfigFile {
     }
 
     /// Returns the edit that adds `config_path` below the header of the table `registry`.
-    fn insert_line(&self, folder: &str) -> Option<ConfigChange> {
+    fn insert_line(&self, certs_dir: &str) -> Option<ConfigChange> {
         let plugin = self.registry_plugin_name();
         let registry = self.plugin_settings()?.get("registry")?;
         let header_span = registry
@@ -454,7 +458,7 @@ impl ConfigFile {
             .filter(|table| !table.is_implicit())?
             .span()?;
         let line = self.line_number(header_span.start);
-        let setting = format!("config_path = \"{folder}\"");
+        let setting = format!("config_path = \"{certs_dir}\"");
         let mut lines: Vec<&str> = self.text.lines().collect();
         lines.insert(line, &setting);
         let instructions = format!(
@@ -470,9 +474,9 @@ impl ConfigFile {
     }
 
     /// Returns the edit that appends a new table `registry` with `config_path`.
-    fn append_table(&self, folder: &str) -> ConfigChange {
+    fn append_table(&self, certs_dir: &str) -> ConfigChange {
         let plugin = self.registry_plugin_name();
-        let lines = format!("[plugins.\"{plugin}\".registry]\nconfig_path = \"{folder}\"\n");
+        let lines = format!("[plugins.\"{plugin}\".registry]\nconfig_path = \"{certs_dir}\"\n");
         let instructions = format!(
             "add these lines at the end of {}:\n{lines}",
             self.path.display()

@@ -43,7 +43,7 @@ const SERVICES_MAX: usize = 256;
 /// create a Service with the upstream's name.
 const PUBLIC_TOP_LEVEL_DOMAINS: [&str; 5] = ["co", "com", "io", "net", "org"];
 
-/// The reason that a name did not resolve as a Service. The caller may retry.
+/// The reason that a name did not resolve as a Service.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ServiceError {
     /// The cluster has no Service of this full name, or the Service is headless and has no ready
