@@ -1,8 +1,9 @@
 //! Sets the number of a node's concurrent runs from one upstream.
 //!
 //! A node tries a few more runs, and opens many at once if those few raise the total rate. The
-//! module `probe` makes that measurement. A rate limit reduces the number of runs. The homes still
-//! limit the runs of each task, and with them the cluster's total.
+//! module `probe` makes that measurement, which is unrelated to the probes that detect an outage. A
+//! rate limit reduces the number of runs. The homes still limit the runs of each task, and with
+//! them the cluster's total.
 
 mod probe;
 
@@ -134,8 +135,8 @@ impl Concurrency {
             && self.limited_until.is_none_or(|until| now >= until)
     }
 
-    /// Records a sample, and the `rates` in bytes per second of all runs that are open at the
-    /// upstream.
+    /// Records a sample, and the `rates` in bytes per second of all open runs of the pulls that use
+    /// this controller.
     pub(crate) fn record(&mut self, sample: UpstreamSample, rates: &[f64], now: Instant) {
         self.last_sample_at = now;
         self.desired_run_bytes = sample.desired_run_bytes.unwrap_or(self.desired_run_bytes);
@@ -145,13 +146,13 @@ impl Concurrency {
         }
     }
 
-    /// Halves the runs after a rate limit. The new limit is also at most `open_runs`, the number of
-    /// runs that the upstream has not refused, but at least one.
+    /// Halves the runs after a rate limit. The new number is also at most `open_runs`, the number
+    /// of runs that the upstream has not refused, but at least one.
     fn back_off(&mut self, pause: Duration, open_runs: usize, now: Instant) {
         // Many runs may be refused at once, so refusals within `times::BACKOFF` halve only once.
-        let is_new_limit = self.halved_at.is_none_or(|at| now >= at + times::BACKOFF);
+        let is_new_rate_limit = self.halved_at.is_none_or(|at| now >= at + times::BACKOFF);
         let mut runs = self.allowed_runs(now);
-        if is_new_limit {
+        if is_new_rate_limit {
             self.halved_at = Some(now);
             runs = runs.div_ceil(2);
         }

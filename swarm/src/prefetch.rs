@@ -286,6 +286,7 @@ impl<C: PartialEq, T: Clone> PrefetchPlanner<C, T> {
                 }
                 layer.cancel_prefetch(now);
             }
+            // The client has requested the layer, so none of the fetched bytes are wasted.
             Some(layer) => (layer.prefetch, layer.is_prefetch_stopping) = (None, false),
             // The layer's manifest has been evicted.
             None => self.wasted_bytes += fetched_bytes,

@@ -2,8 +2,8 @@
 //! *stale response* is built from what the upstream has served earlier.
 //!
 //! A client can provoke failures, so its own [`Attempts`] show at most a *limit*: the upstream
-//! fails that client and serves others. A limit may show as 429s, as other failures or as silence.
-//! [`ObservedRateLimit`] records all three kinds, but `is_rate_limited` always means a 429.
+//! fails that client and serves others. A limit may show as 429s, as other failures or as silence,
+//! and [`ObservedRateLimit`] records all three kinds.
 //!
 //! A *probe* is the agent's own request, sent only to see whether the upstream responds. Only
 //! probes, in [`UpstreamHealth`], show that the upstream is down for everybody.
@@ -48,7 +48,7 @@ const EXTENDED_HANG_WAIT_DIVISOR: u32 = 8;
 const PROBE_INTERVAL_MAX: Duration = Duration::from_secs(30);
 
 /// How long an [`ObservedRateLimit`] that showed as failures, and not as silence, also applies to
-/// the client's next requests.
+/// the client's next requests. One that showed as silence applies until the caller forgets it.
 const LIMIT_TTL: Duration = Duration::from_secs(5);
 
 /// The state of an upstream, for one request.
@@ -266,8 +266,7 @@ pub struct Attempts {
     earlier_limit: Option<ObservedRateLimit>,
     streak: Streak,
     next_attempt_at: Option<Instant>,
-    /// Whether the last failure was a 429.
-    is_rate_limited: bool,
+    was_last_failure_429: bool,
 }
 
 impl Attempts {
@@ -288,7 +287,7 @@ impl Attempts {
                 .filter(|limit| limit.is_silent || now < limit.last_met_at + LIMIT_TTL),
             streak: Streak::new(now),
             next_attempt_at: None,
-            is_rate_limited: false,
+            was_last_failure_429: false,
         };
         attempts.on_attempt(now);
         attempts
@@ -314,9 +313,9 @@ impl Attempts {
     /// Records that an attempt has failed, and the `pause` that the upstream has asked for. A pause
     /// that is too long to wait for ends the attempts, and so does a retry that would fall after
     /// the timeout.
-    pub fn on_failure(&mut self, pause: Duration, is_rate_limited: bool, now: Instant) {
+    pub fn on_failure(&mut self, pause: Duration, is_429: bool, now: Instant) {
         self.streak.on_failure(now);
-        self.is_rate_limited = is_rate_limited;
+        self.was_last_failure_429 = is_429;
         let next_attempt_at = now + pause.max(RETRY_INTERVAL);
         let is_worth_waiting =
             pause <= PAUSE_WAITED_MAX && next_attempt_at < self.started_at() + self.timeout;
@@ -336,7 +335,7 @@ impl Attempts {
     /// Returns whether the last failure was a 429, which only a working upstream sends.
     #[must_use]
     pub fn is_rate_limited(&self) -> bool {
-        self.is_rate_limited
+        self.was_last_failure_429
     }
 
     /// Returns the verdict for a request that needs all of these `upstreams`, such as a registry
@@ -358,12 +357,12 @@ impl Attempts {
         // Failures are a limit only if the upstream is known to have worked for others since this
         // client began to fail, in this request or an earlier one.
         let failing_since = self.observed_rate_limit(now).since;
-        let works_for_others = self.is_rate_limited
+        let works_for_others = self.was_last_failure_429
             || upstreams
                 .iter()
                 .all(|upstream| upstream.has_responded_since(failing_since));
         let is_down = |upstream| self.is_down(upstream, now);
-        if !self.is_rate_limited && upstreams.iter().any(is_down) {
+        if !self.was_last_failure_429 && upstreams.iter().any(is_down) {
             Verdict::Down
         } else if has_failed_long_enough && works_for_others {
             Verdict::Limiting

@@ -34,7 +34,7 @@ const SAVED_MEMBERS_MAX: usize = 32;
 const SAVE_INTERVAL_MIN: Duration = Duration::from_secs(2);
 
 /// Loads the members that an earlier agent has saved, as one more source of addresses at which to
-/// join the cluster.
+/// join the cluster. Discovery calls such addresses seeds, whatever the role of the member.
 pub(super) fn load(dir: &Path) -> Option<SeedSource> {
     let addresses: Vec<SeedAddress> = MEMBERS_FILE.read(dir, |_version, body| {
         let lines = str::from_utf8(body).ok()?.lines().take(SAVED_MEMBERS_MAX);

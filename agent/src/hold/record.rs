@@ -17,7 +17,7 @@ pub(super) const RECORD_FILE: SavedFile = SavedFile {
 };
 
 /// A file whose upstream does not identify its version is downloaded again at each refresh, but
-/// only up to this size.
+/// only up to this size. For a larger file, the node goes on holding the copy that it has.
 const REDOWNLOAD_BYTES_MAX: u64 = 64 << 10;
 
 /// The last complete revision of an entry.
@@ -27,8 +27,8 @@ pub(super) struct HoldRecord {
     /// `status::entry_id`.
     #[serde(rename = "entry")]
     pub(super) entry_id: [u8; 32],
-    /// Identifies the image, model or file. It does not depend on the entry's name or on a model's
-    /// revision; see `status::content_id`.
+    /// A hash that identifies the image, model or file. It stays the same if the entry is renamed,
+    /// or names another branch, tag or commit of the same model; see `status::content_id`.
     #[serde(rename = "subject")]
     pub(super) content_id: [u8; 32],
     /// A model's commit, or the hexadecimal part of an image's digest. It is `None` for an entry
@@ -67,7 +67,7 @@ impl HoldRecord {
 /// A file of a revision.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct HeldFile {
-    /// The file's path in the held folder.
+    /// The file's path in the held folder, or in the repository of a model that stays in the cache.
     pub(super) path: String,
     /// The file's name in `.darter/files`. The name is empty for a file in the cache.
     pub(super) key: String,

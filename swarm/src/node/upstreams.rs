@@ -6,7 +6,8 @@
 //! credentials, the limit seems to apply to all, and no further controller is created.
 //!
 //! This module also starts the upstream trials (`task::upstream_trial`). An upstream *wins* a trial
-//! if it is far faster than the peers, and *loses* otherwise.
+//! if it is far faster than the peers, and *loses* otherwise. After a win, the pull fetches further
+//! pieces from the upstream, in a longer trial.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;

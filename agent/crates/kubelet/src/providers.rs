@@ -1,4 +1,5 @@
-//! All of the kubelet's image credential providers, as one source of passwords.
+//! All of the kubelet's image credential providers, as one source of passwords. A provider's
+//! *response* is the output of one run of its program: passwords, and how long to cache them.
 
 use std::path::Path;
 

@@ -1,5 +1,6 @@
-//! Rewrites the pages of package indexes and the listings of model hubs while they stream. An
-//! *entry* is the unit of rewriting: one HTML tag or one JSON object.
+//! Rewrites the pages of package indexes and the listings of model hubs while they stream, so that
+//! clients download the listed files through the agent. An *entry* is the unit of rewriting: one
+//! JSON object, or one HTML tag with the text after it. The caller supplies the edit for an entry.
 //!
 //! A page may have tens of megabytes, and any pod can request it. Only one entry is in memory at a
 //! time, so a client costs a fixed amount of memory however large the page is and however slowly it
@@ -25,8 +26,8 @@ use crate::body::{self, ResponseBody};
 const ENTRY_BYTES_MAX: usize = 64 * 1024;
 
 /// The limit on the input bytes that are rewritten into one frame of the response body, if the
-/// upstream has not compressed the page. The frame is somewhat longer, because rewriting makes
-/// links longer.
+/// upstream has not compressed the page. The frame may be somewhat longer, because a link that
+/// leads to the agent can be longer than the original.
 const STEP_BYTES: usize = 16 * 1024;
 
 /// Finds the entries of a page.

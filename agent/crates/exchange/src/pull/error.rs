@@ -24,11 +24,11 @@ pub enum PullError {
     #[error("the swarm cannot handle the blob: {reason}")]
     #[serde(rename = "Replaced")]
     ContentReplaced {
-        /// What has changed: the version or the length.
+        /// What has changed: the version, such as the `ETag`, or the length.
         reason: String,
     },
-    /// The upstream refuses the requests of all clients of this pull, and no peer delivers. Another
-    /// client's credentials may succeed.
+    /// The upstream refuses the requests of all clients of this pull, and no peer delivers. A later
+    /// client with other credentials may succeed.
     #[error("the registry refuses the blob and no peer has it")]
     Refused,
     /// The upstream does not support range requests. Forward the request to it.

@@ -18,23 +18,24 @@ pub(crate) enum PeerRequest {
     /// A call to this node in its role as a home.
     Call(NodeId, Box<Call>, oneshot::Sender<Reply>),
     /// A peer opens a session. Its [`Offer`] names the task and lists its pieces. If this node is
-    /// not pulling the task, the response hands the stream back, with an `Offer` of the pieces that
-    /// this node has stored. The response is `None` if this node's pull of the task has taken over
-    /// the stream, or if this node declines the session.
+    /// not pulling the task, the response hands the stream back, with an `Offer` of this node's
+    /// stored pieces for the handler to send. The response is `None` if this node's pull of the
+    /// task has taken over the stream, or if this node declines the session.
     Session(
         NodeId,
         Box<(Offer, PeerStream)>,
         oneshot::Sender<Option<(Offer, PeerStream)>>,
     ),
     /// The peer requests a turn. The `u32` is the number of the task's pieces that it claims to
-    /// have.
+    /// have. The peer with the fewest gets its turn first.
     RequestTurn(
         NodeId,
         TaskId,
         u32,
         oneshot::Sender<Result<QueuedTurn, PeerRefusal>>,
     ),
-    /// The upload rate limit is delaying the message that gives the peer this turn.
+    /// This node's limit on upload bandwidth is delaying the message that gives the peer this turn.
+    /// That delay must not count against the peer.
     TurnDelayed(TurnTicket),
     /// The peer declines a turn, or has closed its stream.
     DeclineTurn(TurnTicket),
@@ -62,7 +63,8 @@ pub(crate) struct QueuedTurn {
 
 /// The permission to send pieces.
 pub(crate) struct UploadPermit {
-    /// Receives the pieces to send, once the limit on parallel uploads allows this upload.
+    /// Receives the pieces to send, once the limit on parallel uploads allows this upload. A
+    /// few turns are given beyond that limit, so that the link never idles between two uploads.
     pub(crate) may_start: oneshot::Receiver<PieceRange>,
     /// Never receives a value. The node's loop drops the sender when the upload must stop.
     pub(crate) must_stop: oneshot::Receiver<Infallible>,

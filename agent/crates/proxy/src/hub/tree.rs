@@ -77,7 +77,8 @@ pub(super) struct TreeSearch<'a> {
     file: Option<ListedFile>,
     /// The matching entries, as JSON.
     entries: Vec<String>,
-    /// The approximate size of `entries` and `folders`, which [`DOCUMENT_BYTES_MAX`] bounds.
+    /// The approximate size of `entries` and `folders`. It is bounded by [`DOCUMENT_BYTES_MAX`],
+    /// the limit on one saved response of the hub.
     memory_bytes: usize,
     /// The folders that matter to the search: those above `path`, those directly below it, and
     /// `path` itself if it is a folder.
@@ -179,8 +180,8 @@ impl<'a> TreeSearch<'a> {
 
     /// Applies `edit` to the evidence about a folder, if the folder matters to this search.
     fn update_folder(&mut self, folder: &str, edit: impl FnOnce(&mut FolderEvidence)) {
-        let contains_path = folder == self.path || relative_to(folder, self.path).is_some();
-        if !contains_path && !is_child(self.path, folder) {
+        let is_path_or_ancestor = folder == self.path || relative_to(folder, self.path).is_some();
+        if !is_path_or_ancestor && !is_child(self.path, folder) {
             return;
         }
         if !self.folders.contains_key(folder) {

@@ -8,7 +8,8 @@
 //!
 //! A request is *proxied* if its client uses the agent as an HTTP proxy. If there are rules, a
 //! proxied request that matches none of them bypasses the swarm too. If there are no rules at all,
-//! the swarm serves every blob that is requested by digest. A rule can send any file to the swarm.
+//! the swarm serves the content of registries, but no other file that is requested through the
+//! proxy. A rule can send any file to the swarm.
 
 use darter_common::registry::{RegistryPath, Resource, sibling_url};
 use darter_config::{HostPattern, HostPort, RuleConfig};
@@ -19,8 +20,8 @@ use http::uri::Scheme;
 /// A placeholder digest for matching rules against a repository's blobs.
 const ANY_BLOB: Digest = Digest::Sha256([0; 32]);
 
-/// A URL that nobody requests. A rule that matches it is a catch-all: it sets the default for
-/// proxied requests, and says nothing about any particular image.
+/// A URL that nobody requests. A rule that matches it is a catch-all: it sets a default, and
+/// says nothing about any particular image.
 const UNRELATED_URL: &str = "https://host.invalid/";
 
 /// The file name suffixes of software packages. The swarm serves such files to the mirror's clients
@@ -98,7 +99,7 @@ impl Rules {
     }
 
     /// Returns the decision of the first rule that matches `url`. Without any rules, the swarm
-    /// serves blobs.
+    /// serves the content of registries.
     pub(crate) fn decide(&self, url: &str) -> RuleDecision<'_> {
         if self.rules.is_empty() {
             return RuleDecision::SWARM;

@@ -1,5 +1,5 @@
-//! Throwaway CAs for the demo and tests: one for the registry, and one per agent for TLS
-//! interception, which the configuration calls `hijack`.
+//! Throwaway CAs for `darter demo` and for tests: one for the registry that they run, and one per
+//! agent for TLS interception, which the configuration calls `hijack`.
 //!
 //! A real node's CA comes from `darter gen-ca`.
 

@@ -67,8 +67,10 @@ async fn report_culprits(
         return;
     };
     // A home accepts complaints only from members that are registered for the task.
-    let may_announce_blob = false;
-    pulls.register_stored(home, task, may_announce_blob).await;
+    let may_announce_in_gossip = false;
+    pulls
+        .register_stored(home, task, may_announce_in_gossip)
+        .await;
     for (peer, piece @ PieceIndex(index)) in wrong_piece_by_culprit {
         tracing::warn!(
             %task,
@@ -98,7 +100,8 @@ async fn find_culprit(
 ) -> Option<NodeId> {
     let SignedPieceStatement { piece, proof, .. } = statement;
     let (verified_proof, bytes) = verified_blob.read_piece(piece).await.ok()?;
-    if proof.digest != verified_proof.digest {
+    let is_piece_hash_wrong = proof.digest != verified_proof.digest;
+    if is_piece_hash_wrong {
         let keys = &pulls.context.keys;
         return match verify_proof_signature(
             keys,

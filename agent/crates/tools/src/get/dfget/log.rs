@@ -40,14 +40,15 @@ pub(super) struct DfgetLog {
 }
 
 impl DfgetLog {
-    /// Opens the log. A failure is reported but does not stop the download.
+    /// Opens the log below `state_dir`, the directory that `--home` names. A failure is reported
+    /// but does not stop the download.
     pub(super) fn open(
-        home_directory: &Path,
+        state_dir: &Path,
         invocation_id: &str,
         is_verbose: bool,
         prints_to_stdout: bool,
     ) -> Self {
-        let path = log_file(home_directory);
+        let path = log_file(state_dir);
         let file = match LogFile::open(&path) {
             Ok(file) => Some(file),
             Err(error) => {
