@@ -90,8 +90,8 @@ impl ErrorClass {
     fn weight(self) -> u32 {
         match self {
             _ if self.pause().is_some_and(|pause| pause > PAUSE_WAITED_MAX) => FAILURES_MAX,
-            // A short rate limit is no reason to give up. Without the agent, the client would have
-            // to wait too.
+            // A short rate limit is no reason for the pull to give up, even if a client that has
+            // received nothing is given the 429 meanwhile (see the module's comment).
             Self::Limited(_) => 0,
             _ => 1,
         }
@@ -298,7 +298,7 @@ impl RetryPolicy {
         // If the upstream keeps failing, a pull with little to lose gives up early. That is a pull
         // that has no piece at all, or has moved no bytes. It waits for peers for at most
         // `PAUSE_WAITED_MAX`.
-        let is_failing = self.weighted_failures >= FAILURES_MAX
+        let fails_with_little_to_lose = self.weighted_failures >= FAILURES_MAX
             && (pull.stored_piece_count == 0 || has_moved_no_bytes)
             && (stalled_for >= PAUSE_WAITED_MAX || has_moved_no_bytes && !may_be_offered());
         // The upstream has asked for one pause after another.
@@ -315,7 +315,8 @@ impl RetryPolicy {
             && now < self.started_at + HEADERS_DELAY_MAX
             && self.retry_at.is_some_and(|at| at > now + PAUSE_WAITED_MAX)
             && !may_be_offered();
-        let gives_up = is_failing || is_paused_too_long || is_stalled || faces_long_pause;
+        let gives_up =
+            fails_with_little_to_lose || is_paused_too_long || is_stalled || faces_long_pause;
         gives_up.then_some(GiveUpReason::Unavailable)
     }
 

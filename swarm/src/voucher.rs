@@ -44,6 +44,7 @@ impl PieceClaim {
             ))
             .update(&proof.signer.public_key)
             .update(&proof.signer.epoch.to_le_bytes())
+            // The tag is a MAC with the cluster's secret, and shows that the signer is a member.
             .update(&proof.signer.tag)
             .update(&proof.signature())
             .update(

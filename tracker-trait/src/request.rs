@@ -25,8 +25,9 @@ pub enum Mark {
     /// On [`PullPieceRequest::lacking`]: the caller wants only these pieces, and a reader is
     /// waiting for them.
     Only,
-    /// On [`PullPieceRequest::lacking`]: the registry may refuse any request that the caller sends
-    /// after its next one. The lease should therefore cover as much as one request can fetch.
+    /// On [`PullPieceRequest::lacking`]: the caller cannot resume an interrupted download from
+    /// the registry, so its next request there may be its last. The lease should therefore cover as
+    /// much as one request can fetch.
     Last,
     /// On [`RegisterRequest::runs`]: the registry serves the blob only whole, in a single response.
     Whole,

@@ -148,7 +148,9 @@ impl Node {
             };
             let pieces = downloader.extend_to_batch(from, first, piece_count_max, now);
             let batch_bytes = pieces.count * piece_bytes;
-            self.download_slots.grow(batch_bytes - piece_bytes);
+            // The slot was taken for the first piece only.
+            let extra_bytes_in_flight = batch_bytes - piece_bytes;
+            self.download_slots.grow(extra_bytes_in_flight);
             let replaced = running.bytes_in_flight.insert((from, first), batch_bytes);
             if let Some(replaced_bytes) = replaced {
                 self.download_slots.release(replaced_bytes);
@@ -164,7 +166,8 @@ impl Node {
         self.execute_pull_actions([pull_index], now);
     }
 
-    /// Handles a request for a turn that the neighbour has refused, or that has failed.
+    /// Handles a request for a turn that the neighbour has refused, or that has failed. `refusal`
+    /// is `None` if the neighbour is not to blame, for example because it is busy.
     pub fn handle_no_turn(
         &mut self,
         from: NodeId,

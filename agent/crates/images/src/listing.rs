@@ -200,6 +200,8 @@ impl Lister<'_> {
         holdings: &mut Holdings,
         totals: &Totals,
     ) -> Vec<PulledImage> {
+        // The facts may not say how clients spell a repository's name. The names in the inventories
+        // then supply the spelling.
         let known_names: Vec<&ImageName> = totals.keys().map(|(name, _)| name).collect();
         let repositories = pulled::repositories(facts, routes, known_names.into_iter());
         let manifests = repositories.iter().flat_map(PulledRepository::manifests);

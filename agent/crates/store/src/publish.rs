@@ -62,7 +62,8 @@ pub(super) fn publish(blob: &Blob, files: &BlobFiles) {
         .and_then(|()| files.sync());
     let synced = synced.inspect_err(|_| {
         // After a failed `fsync`, Linux does not write the affected pages again, and may drop them.
-        // Earlier verifications then say nothing about the bytes on disk. See
+        // Earlier verifications then say nothing about the bytes on disk, so each piece is verified
+        // on every read from now on. See
         // <https://mydbanotebook.org/post/fsync/>
         blob.with_state(|state| state.always_verify = true);
         files.set_always_verify();
@@ -125,14 +126,14 @@ pub(super) fn poison(
     files: &BlobFiles,
     mark_poisoned: impl FnOnce(&mut BlobState) -> bool,
 ) -> bool {
-    let statements = blob.statements_in(files);
+    let proofs_and_guarantors = blob.statements_in(files);
     // A thread that sees the new status may recreate the blob. The lock makes it wait until the old
     // files are removed.
     let _disk_guard = lock(&blob.context.disk_lock);
     let is_poisoned = blob.update_state(|state| {
         let is_poisoned = mark_poisoned(state);
         if is_poisoned {
-            state.poisoned_statements = statements;
+            state.poisoned_statements = proofs_and_guarantors;
             // The metric is updated before a reader can see the new status.
             blob.context.metrics.poisoned_blobs.inc();
         }
@@ -167,9 +168,9 @@ pub(super) fn drop_corrupt_piece(blob: &Blob, files: &BlobFiles, piece: PieceInd
     // Otherwise a crash could leave a published blob with a piece that was never hashed with the
     // others.
     //
-    // The lock guards a map from each dropped piece to its former digest, if that is known. The
-    // former digest later shows whether the replacement differs from the bytes that readers have
-    // seen.
+    // The same lock also guards a map from each dropped piece to its former digest, if that is
+    // known. The former digest later shows whether the replacement differs from the bytes that
+    // readers have seen.
     let mut former_digests = lock(&blob.write_lock);
     let is_unconfirmed = blob.is_digest_unconfirmed(piece);
     let vouched_midstates = blob.vouched_midstates(files, piece);

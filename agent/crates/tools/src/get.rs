@@ -247,10 +247,11 @@ pub fn run(args: &GetArgs) -> LocalBoxFuture<'_, ExitCode> {
             source,
             options,
             recursive,
-            patterns,
+            patterns: include_and_exclude,
             quiet,
         } = args;
-        let patterns = match patterns.patterns(source.model.is_some()) {
+        let is_model = source.model.is_some();
+        let patterns = match include_and_exclude.patterns(is_model) {
             Ok(patterns) => patterns,
             Err(error) => return terminal::fail(&error),
         };

@@ -308,6 +308,7 @@ impl SignedInRead<'_> {
     /// Sends the read, beginning with the session's `Authorization` if [`decide_reuse`] allows
     /// that.
     async fn send_in_session(&self) -> Result<Response<Incoming>, UpstreamError> {
+        // Only a manifest's read requires a recent token. Other reads reuse a token of any age.
         let is_manifest = self.registry_path().is_some_and(|path| path.is_manifest());
         let judge_cached = || {
             let cached = self
@@ -369,6 +370,7 @@ impl SignedInRead<'_> {
                 Err(_) => Outcome::Failed,
             };
             next = next_step(credential_kind, step, outcome);
+            // `ReturnPrevious` ends the read, and ignores this step's response or error.
             if next != Next::ReturnPrevious
                 && let Some(latest) = result?
             {
@@ -397,11 +399,12 @@ impl SignedInRead<'_> {
                 None => Ok(None),
             },
             Step::SignIn { rejected } => {
-                let rejected = cached.filter(|_| rejected != SentAuthorization::Nothing);
-                if rejected.is_some() {
+                let has_sent_cached = rejected != SentAuthorization::Nothing;
+                let rejected_secret = cached.filter(|_| has_sent_cached);
+                if rejected_secret.is_some() {
                     self.forget_accepted();
                 }
-                self.sign_in(previous_headers, rejected).await
+                self.sign_in(previous_headers, rejected_secret).await
             }
             Step::FetchChallengeForClient => self.send_without_authorization().await.map(Some),
         }

@@ -191,7 +191,8 @@ impl Uploader {
             }
             OpeningFrame::Why(name) => stream.send_last(&(self.responders.why)(name).await).await,
             OpeningFrame::Images => (self.responders.images)(peer, stream).await,
-            // The peer reports or asks about bytes that have not matched their digest.
+            // The peer reports bytes that have not matched their digest, or asks whether such bytes
+            // forbid a client to resume its download.
             OpeningFrame::WrongBytesNotice(notice) => {
                 let reply = crate::pull::handle_notice(&self.pulls, &notice).await;
                 stream.send_last(&reply).await
@@ -211,7 +212,8 @@ impl Uploader {
             } => {
                 let ticket = TurnTicket(ticket);
                 let pieces = batch::single(piece);
-                // `None` asks for neither midstates nor vouchers. Only `Batch` can ask for them.
+                // `None` stands for a peer that accepts neither midstates nor vouchers, whereas
+                // `Some(false)` declines only midstates. Only a `Batch` frame can ask for either.
                 let with_midstates = None;
                 self.serve_pieces(peer, task, ticket, pieces, with_midstates, stream)
                     .await
