@@ -43,7 +43,7 @@ use crate::settings::{ProxyError, ProxySettings};
 use crate::{browsers, cookies, runtime_requests};
 
 /// What `darter status` shows as the host of an unidentified request whose URL is only a path.
-const UNKNOWN_HOST: &str = "an unknown host";
+const UNKNOWN_HOST: &str = "a registry without a name";
 
 /// The state that all requests share.
 pub(crate) struct Pipeline {

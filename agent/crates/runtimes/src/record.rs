@@ -330,8 +330,7 @@ fn restore(
         .files
         .iter()
         .map(|entry| entry.path.display().to_string());
-    // This is the end of the two error messages below.
-    let edited = format!(
+    let message_end = format!(
         "changed since darter wrote them: {}. Remove the agent from them by hand, then delete {}",
         edited_paths.collect::<Vec<_>>().join(", "),
         record_path(runtime).display()
@@ -371,7 +370,7 @@ fn restore(
         record.save(root, runtime)?;
     }
     if has_edited {
-        bail!("some files were not restored, because they {edited}");
+        bail!("some files were not restored, because they {message_end}");
     }
     Ok(outcomes
         .into_iter()

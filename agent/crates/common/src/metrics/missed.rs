@@ -430,7 +430,7 @@ impl MissLog {
     pub fn record_success(&self, host: &str, is_layer_from_swarm: bool) {
         let mut records = lock(&self.records);
         // If the agent has refused a request that names no image or file, the record's host may be
-        // a placeholder such as "an unknown host". No request to such a host can succeed.
+        // a placeholder such as "a registry without a name". No request to such a host can succeed.
         // So a success at any host resolves that record.
         let is_affected = |record: &MissRecord| {
             let is_nameless_refusal =

@@ -345,7 +345,7 @@ impl ContainerdSettings {
             .unwrap_or_else(|| ConfigChange {
                 file: file.path.clone(),
                 instructions: format!(
-                    "set config_path = \"{folder}\" in the table `registry` of the CRI plugin in \
+                    "set config_path = \"{certs_dir}\" in the table `registry` of the CRI plugin in \
                      {}",
                     file.path.display()
                 ),
