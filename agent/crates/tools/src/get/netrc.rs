@@ -73,7 +73,10 @@ fn parse_entries(text: &str) -> Result<Vec<NetrcEntry>, UnclosedQuote> {
             in_macro = !line.is_empty();
             continue;
         }
-        if begins_entry(line) {
+        // A value may stand alone on its line, and may be the word `default`.
+        let is_value = !matches!(expected, ExpectedToken::Keyword)
+            && line.trim().eq_ignore_ascii_case("default");
+        if begins_entry(line) && !is_value {
             // This line ends the entry above, even if the line is commented out, or if that entry
             // lacks its last value. After `# machine b`, a `password` on the next line must not
             // count for the host above. It goes to this placeholder, which matches no host.
@@ -110,8 +113,10 @@ fn parse_entries(text: &str) -> Result<Vec<NetrcEntry>, UnclosedQuote> {
                     machine: Some(word),
                     ..NetrcEntry::default()
                 }),
-                (ExpectedToken::Login, Some(entry)) => entry.login = Some(word),
-                (ExpectedToken::Password, Some(entry)) => entry.password = Some(word),
+                // The first value counts. A second one probably belongs to an entry whose `machine`
+                // line is commented out in a way that `begins_entry` does not recognise.
+                (ExpectedToken::Login, Some(entry)) => _ = entry.login.get_or_insert(word),
+                (ExpectedToken::Password, Some(entry)) => _ = entry.password.get_or_insert(word),
                 (ExpectedToken::Login | ExpectedToken::Password | ExpectedToken::Ignored, _) => {}
             }
         }
@@ -224,8 +229,10 @@ mod tests {
 
     #[test]
     fn the_password_of_a_commented_out_entry_does_not_count_for_the_host_above() {
-        let file = "machine a login u password p\n# machine b\nlogin v password w";
-        assert_eq!(find_pair(file, "a", None), pair("u", "p"));
+        for comment in ["# machine b", "# machine b (old)"] {
+            let file = format!("machine a login u password p\n{comment}\nlogin v password w");
+            assert_eq!(find_pair(&file, "a", None), pair("u", "p"), "{file}");
+        }
         for above in [
             "machine a login u\n#machine b",
             "machine a login u password\nmachine b",
@@ -236,6 +243,13 @@ mod tests {
         // An ordinary comment does not end the entry.
         let file = "machine a\n# machine for the nightly builds\nlogin u password p";
         assert_eq!(find_pair(file, "a", None), pair("u", "p"));
+    }
+
+    #[test]
+    fn a_login_named_default_does_not_give_its_password_to_all_hosts() {
+        let file = "machine a\nlogin\ndefault\npassword p";
+        assert_eq!(find_pair(file, "a", None), pair("default", "p"));
+        assert_eq!(find_pair(file, "b", None), None);
     }
 
     #[test]
