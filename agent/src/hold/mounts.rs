@@ -20,15 +20,9 @@ const ENTRIES_PATH_MARKER: &str = "/.darter/entries/";
 /// What the mount point of every volume of a pod contains.
 const POD_VOLUME_PATH_MARKER: &str = "/volumes/kubernetes.io~";
 
-/// The names of programs that run as process 1 of a container, and start its main program. The
-/// first two are what `--init` adds in docker and in podman.
-const CONTAINER_INITS: [&str; 5] = [
-    "docker-init",
-    "podman-init",
-    "catatonit",
-    "tini",
-    "dumb-init",
-];
+/// The target of the link `/proc/self/ns/pid` in the host's PID namespace, whose inode number is
+/// fixed (`PROC_PID_INIT_INO` in Linux). A container's own PID namespace has another number.
+const HOST_PID_NAMESPACE: &str = "pid:[4026531836]";
 
 /// The place where the agent looks for mounts: the file that the setting `cache.mount_table` names,
 /// or with `None` the tables of all processes that the agent can see.
@@ -80,12 +74,10 @@ impl Mounts {
     fn of_visible_processes() -> Self {
         let in_proc = fs::read_dir("/proc").into_iter().flatten().flatten();
         let tables = in_proc.filter_map(|entry| read_table(&entry.path().join("mountinfo")));
-        // Under systemd's `ProtectProc`, process 1 is hidden like all processes of other users. Its
-        // name is then unreadable, so `sees_host` is false.
-        let sees_host = fs::read_to_string("/proc/1/comm").is_ok_and(|init_name| {
-            fs::read_to_string("/proc/self/comm")
-                .is_ok_and(|agent_name| is_init_of_host(&init_name, &agent_name))
-        });
+        let is_in_host_namespace = fs::read_link("/proc/self/ns/pid")
+            .is_ok_and(|namespace| namespace == Path::new(HOST_PID_NAMESPACE));
+        // Under systemd's `ProtectProc`, the processes of other users are hidden, such as process 1.
+        let sees_host = is_in_host_namespace && fs::read("/proc/1/comm").is_ok();
         Self {
             revisions: tables.flat_map(|table| mounted_revisions(&table)).collect(),
             coverage: if sees_host {
@@ -95,12 +87,6 @@ impl Mounts {
             },
         }
     }
-}
-
-/// Returns whether process 1 is the host's init system, judging by its name. In a container, which
-/// hides the host's processes, process 1 is the agent itself or one of [`CONTAINER_INITS`].
-fn is_init_of_host(init_name: &str, agent_name: &str) -> bool {
-    init_name != agent_name && !CONTAINER_INITS.contains(&init_name.trim_end())
 }
 
 /// Reads a mount table twice, and returns both copies joined. One copy could lack a line: the
@@ -139,13 +125,6 @@ mod tests {
 ";
         let expected = ["aa", "bb"].map(str::to_owned);
         assert_eq!(mounted_revisions(table), expected.into());
-    }
-
-    #[test]
-    fn an_agent_in_a_container_does_not_assume_that_it_sees_the_hosts_mounts() {
-        assert!(is_init_of_host("systemd\n", "darter\n"));
-        assert!(!is_init_of_host("darter\n", "darter\n"));
-        assert!(!is_init_of_host("docker-init\n", "darter\n"));
     }
 
     #[test]
