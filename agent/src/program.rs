@@ -34,8 +34,11 @@ pub fn main(commit: Option<&'static str>) -> ExitCode {
         };
     }
     let parser = cli::help::with_help(Args::command()).version(&*version::build_info().leak());
-    let args =
-        Args::from_arg_matches(&parser.clone().get_matches()).unwrap_or_else(|error| error.exit());
+    let args = parser
+        .clone()
+        .try_get_matches()
+        .and_then(|matches| Args::from_arg_matches(&matches))
+        .unwrap_or_else(|error| darter_tools::usage_error::without_secrets(error).exit());
     match args.command {
         CliCommand::Agent(args) => run_agent(&args),
         CliCommand::Reload(args) => run_command(cli::reload::reload(&args)),

@@ -10,7 +10,7 @@ use darter_common::image::ImageReference;
 use darter_common::model::{self, Model};
 use darter_common::readable::{ByteSize, sanitized};
 use darter_common::terminal::{print, print_error};
-use darter_common::url::redact;
+use darter_common::url::{redact, redact_passwords_in};
 use darter_config::{KEPT_COPIES_MAX, host};
 use darter_exchange::command::NodeSelector;
 use darter_images::UnpackState;
@@ -485,8 +485,8 @@ fn ensure_secrets_stay_local(admin: SocketAddr, secret_labels: &[&str]) -> anyho
 /// Servers put signatures and tokens into the query under many names, so any query counts.
 fn may_have_secret_in_url(url: &str) -> bool {
     let without_fragment = url.split('#').next().unwrap_or_default();
-    let url = without_fragment.trim_end_matches('?');
-    redact(url) != url
+    let requested = without_fragment.trim_end_matches('?');
+    redact(requested) != requested || redact_passwords_in(url) != url
 }
 
 /// Hides the secrets in a command's argument. Text with a tag or a digest is taken for an image's
@@ -495,14 +495,14 @@ fn may_have_secret_in_url(url: &str) -> bool {
 fn shown_name(text: &str) -> String {
     match text.parse::<ImageReference>() {
         Ok(image) if image.tag.is_some() || image.digest.is_some() => text.to_owned(),
-        _ => redact(text),
+        _ => redact(redact_passwords_in(text)),
     }
 }
 
 /// Parses a command's argument as docker would.
 pub(super) fn parse_image_reference(text: &str) -> anyhow::Result<ImageReference> {
     text.parse()
-        .with_context(|| format!("'{}' is not the name of an image", redact(text)))
+        .with_context(|| format!("'{}' is not the name of an image", shown_name(text)))
 }
 
 #[cfg(test)]
@@ -536,6 +536,7 @@ mod tests {
     fn credentials_in_a_url_count_as_a_secret() {
         for (url, expected) in [
             ("https://user:password@files.example/f", true),
+            ("https://user:pa#ss@files.example/f", true),
             ("http://token@files.example", true),
             ("https://b.example/f?X-Amz-Date=a&X-Amz-Signature=b", true),
             ("https://files.example/f@1", false),

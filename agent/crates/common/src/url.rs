@@ -37,6 +37,38 @@ pub fn redact(url: impl std::fmt::Display) -> String {
     }
 }
 
+/// Hides each `USER:PASSWORD` before an `@`, in a message that quotes invalid input. Unlike
+/// [`redact`], this needs no scheme, and allows `/`, `?` and `#` in the password.
+#[must_use]
+pub fn redact_passwords_in(text: &str) -> String {
+    let hide = |word: &str| {
+        let start = word.find("://").map_or(0, |at| at + "://".len());
+        let (scheme, rest) = word.split_at(start);
+        match rest.rsplit_once('@') {
+            Some((before, after)) if is_user_and_password(before, after) => {
+                format!("{scheme}{REDACTED}@{after}")
+            }
+            _ => word.to_owned(),
+        }
+    };
+    text.split_inclusive([' ', '\n', '\'', '"'])
+        .map(hide)
+        .collect()
+}
+
+/// Returns whether the text before an `@` is `USER:PASSWORD`, as opposed to `HOST:PORT/PATH`, or to
+/// `IMAGE:TAG` before a digest.
+fn is_user_and_password(before: &str, after: &str) -> bool {
+    let Some((_, password)) = before.split_once(':') else {
+        return false;
+    };
+    let is_port_and_path = password
+        .split_once('/')
+        .is_some_and(|(port, _)| port.parse::<u16>().is_ok());
+    let is_before_digest = after.starts_with("sha256:") || after.starts_with("sha512:");
+    !is_port_and_path && !is_before_digest
+}
+
 /// Applies [`redact`] to each URL or path in a text, such as a server's error page.
 #[must_use]
 pub fn redact_urls_in(text: &str) -> String {
@@ -77,6 +109,29 @@ fn is_token(before: &[&str], segment: &str, after: &[&str]) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn passwords_in_invalid_input_are_hidden() {
+        for (text, expected) in [
+            (
+                "'a:pw@host/app:1' is wrong",
+                "'[redacted]@host/app:1' is wrong",
+            ),
+            (
+                "htp://a:p#w/@x@host:99999/f",
+                "htp://[redacted]@host:99999/f",
+            ),
+            (
+                r#"registries."a:pw@host""#,
+                r#"registries."[redacted]@host""#,
+            ),
+        ] {
+            assert_eq!(redact_passwords_in(text), expected);
+        }
+        for text in ["app:1@sha256:ab", "http://h:80/@scope/p", "hf://a/b@main"] {
+            assert_eq!(redact_passwords_in(text), text);
+        }
+    }
 
     #[test]
     fn secrets_are_hidden_and_nothing_else() {

@@ -165,7 +165,11 @@ pub(super) fn file(text: &str) -> ParseResult<PathBuf> {
 pub(super) fn secret_file(text: &str) -> ParseResult<PathBuf> {
     let path = file(text)?;
     if secret_values::may_be_secret(&path) {
-        return Err("no file has this name: give the path of the file, not its content".to_owned());
+        return Err(
+            "no file has this name: give the path of the file, not its content. For a file that \
+             does not exist yet, begin the path with ./"
+                .to_owned(),
+        );
     }
     Ok(path)
 }

@@ -9,8 +9,9 @@
 //! agent.
 //!
 //! [`keys`] implements `darter gen-ca` and `darter secret`. All commands can use [`admin_client`]
-//! for an agent's admin port, [`advice`] for the hints in error messages, [`atomic_file`] to write
-//! files, and [`listening`] to find out which Unix user owns the listening socket at an address.
+//! for an agent's admin port, [`advice`] for the hints in error messages, [`usage_error`] to report
+//! an invalid command line, [`atomic_file`] to write files, and [`listening`] to find out which
+//! Unix user owns the listening socket at an address.
 
 pub mod admin_client;
 pub mod advice;
@@ -22,3 +23,4 @@ pub mod hub;
 pub mod keys;
 pub mod listening;
 pub mod revision;
+pub mod usage_error;

@@ -287,6 +287,7 @@ impl Dfget {
     /// Returns the exit code if the program should end here.
     pub fn parse_args(args: impl IntoIterator<Item = OsString>) -> Result<Self, ExitCode> {
         Self::try_parse_from(args).map_err(|error| {
+            let error = crate::usage_error::without_secrets(error);
             // A failure to print cannot be reported.
             let _ = error.print();
             let is_usage_error = error.use_stderr();

@@ -1,0 +1,57 @@
+//! Keeps secrets out of the errors for an invalid command line. clap quotes the argument that it
+//! has refused, and the logs of CI jobs would keep that text.
+
+use clap::error::{ContextKind, ContextValue, ErrorKind};
+use darter_common::url::{REDACTED, redact_passwords_in, redact_urls_in};
+
+/// Returns `error` without the value of `--header` or `--header-env`, and without the secrets in any
+/// other argument that it quotes.
+#[must_use]
+pub fn without_secrets(mut error: clap::Error) -> clap::Error {
+    let is_about_header = error
+        .get(ContextKind::InvalidArg)
+        .is_some_and(|option| option.to_string().starts_with("--header"));
+    let quoted_argument = match error.kind() {
+        ErrorKind::UnknownArgument => ContextKind::InvalidArg,
+        _ => ContextKind::InvalidValue,
+    };
+    if let Some(ContextValue::String(text)) = error.get(quoted_argument)
+        && !text.is_empty()
+    {
+        let shown = if is_about_header && quoted_argument == ContextKind::InvalidValue {
+            REDACTED.to_owned()
+        } else {
+            redact_urls_in(&redact_passwords_in(text))
+        };
+        error.insert(quoted_argument, ContextValue::String(shown));
+    }
+    error
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use clap::{Args as _, Command};
+
+    use super::*;
+    use crate::get::options::GetArgs;
+
+    #[test]
+    fn a_refused_argument_is_shown_without_its_secret() {
+        let url = "http://files.example/f";
+        for arguments in [
+            &[url, "-H", "Authorization Bearer s3cret"][..],
+            &[url, "--header-env", "Authorization: Bearer s3cret"],
+            &["http://alice:s3cret@files.example:99999/f"],
+            &["htp://files.example/f?token=s3cret"],
+            &[url, "http://alice:s3cret@files.example/g"],
+        ] {
+            let command = GetArgs::augment_args(Command::new("get").no_binary_name(true));
+            let error = command.try_get_matches_from(arguments).unwrap_err();
+            assert!(error.to_string().contains("s3cret"), "{error}");
+            let shown = without_secrets(error).to_string();
+            assert!(shown.contains(REDACTED), "{shown}");
+            assert!(!shown.contains("s3cret"), "{shown}");
+        }
+    }
+}
