@@ -81,8 +81,6 @@ pub(crate) struct RequestIdentifier {
     /// The trusted registries: those that are listed or mirrored, those whose TLS is intercepted,
     /// and the hosts to which rules redirect.
     trusted_registries: Vec<HostPattern>,
-    /// The upstreams that have a mirror port of their own.
-    mirror_port_upstreams: Vec<HostPattern>,
     /// Decrypts the credentials that the agent has encrypted (*sealed*) into a URL for a client.
     sealed_urls: SealedUrls,
     /// The keys of the agent's realm. They also decrypt the node's sealed registry passwords.
@@ -120,7 +118,6 @@ impl RequestIdentifier {
             endpoints,
             s3: settings.s3.clone(),
             trusted_registries,
-            mirror_port_upstreams: settings.mirror_port_upstreams.clone(),
             sealed_urls: SealedUrls::new(settings.sealed_url_key),
             realm_keys,
             outage_policies: settings.when_registry_down.clone(),
@@ -132,11 +129,10 @@ impl RequestIdentifier {
     /// Returns whether the server is in the configuration. Any client may reach such a server
     /// through the agent, even from another machine.
     pub(crate) fn is_configured(&self, server: &Server) -> bool {
-        let mut patterns = self
-            .trusted_registries
-            .iter()
-            .chain(&self.mirror_port_upstreams);
-        patterns.any(|pattern| server.is_allowed_by(pattern))
+        let is_allowed = |pattern: &HostPattern| server.is_allowed_by(pattern);
+        let mut port_upstreams = self.mirror.port_upstreams().iter();
+        self.trusted_registries.iter().any(is_allowed)
+            || port_upstreams.any(|upstream| is_allowed(&upstream.address().into()))
     }
 
     /// Returns whether the configuration has a registry at this server and path prefix, which is

@@ -279,14 +279,14 @@ impl Proxy {
         respond::failure_response(url.host().unwrap_or_default(), failure, metrics)
     }
 
-    /// If `url` is at the registry that the agent mirrors by default, returns `url` with the scheme
-    /// that is configured for that registry. An image's name has no scheme, and the cluster treats
-    /// HTTP and HTTPS as two registries, so a preheat must use the same scheme as the mirror's
-    /// clients.
+    /// If `url` is at a registry that the agent mirrors by default or on a port of its own, returns
+    /// `url` with the scheme that is configured for that registry. An image's name has no scheme,
+    /// and the cluster treats HTTP and HTTPS as two registries, so a preheat must use the same
+    /// scheme as the mirror's clients.
     #[must_use]
     pub fn with_mirror_scheme(&self, url: Uri) -> Uri {
         let mirror = &self.pipeline.identifier.mirror;
-        mirror.with_remote_scheme(&url).unwrap_or(url)
+        mirror.with_configured_scheme(&url).unwrap_or(url)
     }
 
     /// Makes the cluster forget the tag of an image such as `registry.example.org/team/app:1.2`, so

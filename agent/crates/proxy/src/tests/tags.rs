@@ -627,7 +627,7 @@ async fn an_unusable_entry_falls_back_to_the_registry() {
     let accepts = AcceptHash::new([IMAGE]);
     let length = manifest(0).len() as u64;
     let media_type = ManifestType::OciImage;
-    for manifest in [
+    for claimed in [
         ResolvedTag {
             digest: digest(5),
             media_type,
@@ -648,14 +648,14 @@ async fn an_unusable_entry_falls_back_to_the_registry() {
             tag,
             TagUpdate::Resolved {
                 accepts,
-                manifest,
+                manifest: claimed,
                 age: Duration::ZERO,
             },
         )
         .await;
         assert_eq!(
             liar.ask(tag, accepts, TTL).await.unwrap().0,
-            manifest,
+            claimed,
             "it is believed so far"
         );
         agent.assert_gets("Basic alice", 0).await;
