@@ -557,7 +557,7 @@ async fn fetch_all(
                 let destination = destination.clone();
                 workers.spawn(async move {
                     for index in (worker..piece_count).step_by(PARALLEL_REQUESTS as usize) {
-                        let mut stream = transport.open_bulk(peer).await.unwrap();
+                        let mut stream = transport.open_for_piece(peer).await.unwrap();
                         stream.send(&index).await.unwrap();
                         stream.finish();
                         let proof = stream.receive::<PieceProof>().await.unwrap().unwrap();

@@ -45,6 +45,6 @@ pub use self::history::History;
 pub(crate) use self::members::MemberView;
 pub(crate) use self::missed::MissView;
 pub(crate) use self::outages::{DownUpstreamView, OutagesView};
-pub use self::runtime::RuntimeProblems;
+pub use self::runtime::RuntimeConfigProblems;
 pub use self::state::{AdminState, Readiness, WebPageViewerPermits};
 pub(crate) use self::tasks::TaskView;

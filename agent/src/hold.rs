@@ -164,7 +164,7 @@ async fn apply_list(context: &Arc<HoldContext>, running: &mut Vec<RunningEntry>,
     for name in &stopped_names {
         if running.iter().all(|active| active.entry.name != *name) {
             // Replacing the entry's pins with an empty list removes them.
-            cached::replace_pins(context, name, &[]);
+            cached::replace_pins_and_check_cached(context, name, &[]);
         }
     }
 }

@@ -38,7 +38,7 @@ use tokio_util::task::TaskTracker;
 use self::client::PreheatProgress;
 pub use self::image::PlatformFilter;
 pub use self::job::{PreheatContext, PreheatKind, PreheatRequest};
-use self::job::{PreheatJob, PreheatQueues, content_id, preheat_id};
+use self::job::{PreheatJob, PreheatLocks, content_id, preheat_id};
 pub use self::status::{NodeUnpack, PreheatPhase, PreheatReply, PreheatStatus};
 
 /// The limit on concurrent preheats. Those that differ only in their headers (see
@@ -115,7 +115,7 @@ struct PreheatRecord {
     content_id: String,
     /// The locks that the running preheats of the same content share. With them, only one of those
     /// preheats at a time tells other nodes to fetch or unpack that content.
-    content_locks: Weak<PreheatQueues>,
+    content_locks: Weak<PreheatLocks>,
     started: SystemTime,
     /// When the preheat ended, and its result. `None` while it runs.
     ended: Option<(SystemTime, Result<(), String>)>,

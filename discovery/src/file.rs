@@ -98,7 +98,7 @@ pub(crate) async fn run(path: PathBuf, mut list: SeedList) {
             previous = Some(current);
         }
         // This waits for the next poll, and resolves the list's DNS names meanwhile.
-        let has_receiver = list.resolve_names_for(POLL_INTERVAL).await;
+        let has_receiver = list.wait_while_resolving_names(POLL_INTERVAL).await;
         if !has_receiver {
             return;
         }

@@ -59,7 +59,7 @@ impl SeedList {
     /// Maintains a fixed list until the receiver of the updates is dropped.
     pub(crate) async fn run_fixed(mut self, addresses: Vec<SeedAddress>) {
         self.replace(addresses).await;
-        while self.resolve_names_for(REFRESH_INTERVAL).await {}
+        while self.wait_while_resolving_names(REFRESH_INTERVAL).await {}
     }
 
     /// Replaces the list and sends it to the `SeedCollector` immediately, so literal addresses do
@@ -83,7 +83,7 @@ impl SeedList {
 
     /// Waits for `duration`, resolving names as they come due. Returns false once the receiver of
     /// the updates is dropped.
-    pub(crate) async fn resolve_names_for(&mut self, duration: Duration) -> bool {
+    pub(crate) async fn wait_while_resolving_names(&mut self, duration: Duration) -> bool {
         let end = Instant::now() + duration;
         loop {
             if !self.names.is_empty() && self.next_lookup_at <= Instant::now() {
@@ -120,7 +120,8 @@ impl SeedList {
             seeds: self.seeds(),
             all_queries_answered: are_all_resolved,
         };
-        // Sending fails only if the receiver is dropped, which `resolve_names_for` detects.
+        // Sending fails only if the receiver is dropped, which `wait_while_resolving_names`
+        // detects.
         let _ = self.updates.send(update).await;
     }
 

@@ -61,7 +61,7 @@ pub(crate) async fn run(url: Uri, mut list: SeedList) {
             previous = Some(current);
         }
         // The list's host names are resolved during the wait for the next poll.
-        let has_receiver = list.resolve_names_for(wait).await;
+        let has_receiver = list.wait_while_resolving_names(wait).await;
         if !has_receiver {
             return;
         }

@@ -147,7 +147,7 @@ impl Listener {
             },
             3 => read(body).and_then(|reply| match reply {
                 TurnReply::Busy => Some(NodeMessage::NoTurn(None)),
-                TurnReply::NotHeld => Some(NodeMessage::NoTurn(Some(ErrorKind::NotFound))),
+                TurnReply::NotCached => Some(NodeMessage::NoTurn(Some(ErrorKind::NotFound))),
                 TurnReply::Turn { .. } | TurnReply::Queued => None,
             }),
             4 => {

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use darter_swarm::identity::{ClusterKeys, NodeKey};
 use darter_swarm::membership::seal::{
-    DATAGRAM_BYTES_MAX, OpenOutcome, Opener, PLAINTEXT_BYTES_MAX, Sealer,
+    DATAGRAM_BYTES_MAX, Opener, PLAINTEXT_BYTES_MAX, Sealer, UnsealOutcome,
 };
 use darter_swarm::membership::{Member, Membership};
 use darter_tracker::{Digest, EventBody, Geometry, PieceSize, Role, TaskId};
@@ -127,7 +127,7 @@ impl Speaker {
         let hello = self.sealer.seal(b"").unwrap();
         let _ = member.handle_datagram(address(self.number), &hello, now);
         while let Some((_, challenge)) = member.poll_transmit() {
-            if let OpenOutcome::Reply(answer) =
+            if let UnsealOutcome::SendBack(answer) =
                 self.opener
                     .handle(now, &challenge, &mut self.sealer, &mut self.rng)
             {
@@ -142,12 +142,12 @@ impl Speaker {
             .opener
             .handle(now, datagram, &mut self.sealer, &mut self.rng)
         {
-            OpenOutcome::Deliver(words) => words,
-            OpenOutcome::Reply(challenge) => {
+            UnsealOutcome::Deliver(words) => words,
+            UnsealOutcome::SendBack(challenge) => {
                 let _ = member.handle_datagram(address(self.number), &challenge, now);
                 Vec::new()
             }
-            OpenOutcome::QueuedUntilSenderProven | OpenOutcome::Drop(_) => Vec::new(),
+            UnsealOutcome::QueuedUntilSenderProven | UnsealOutcome::Drop(_) => Vec::new(),
         }
     }
 }

@@ -19,11 +19,11 @@ use crate::{batch, latency, times};
 /// The size of the *window*, which is the limit on the bytes in flight. Only a very fast link has a
 /// larger window. If pieces are large, the window allows fewer of them than there are slots. One
 /// piece is always allowed.
-pub const BYTES_MAX: u64 = 16 * 1024 * 1024;
+pub const BASE_WINDOW_BYTES: u64 = 16 * 1024 * 1024;
 
 /// On a link that carries more than [`BYTES_MAX`] in [`WINDOW_TIME`], the window grows, at most to
 /// this size. More batches are then decrypted, hashed and written in parallel.
-const WINDOW_BYTES_MAX: u64 = 4 * BYTES_MAX;
+const WINDOW_BYTES_MAX: u64 = 4 * BASE_WINDOW_BYTES;
 
 /// The time for which the bytes in flight should keep the link busy. `REPEAT_DELAY_MIN` merely has
 /// a suitable length: nothing is repeated here.
@@ -67,7 +67,7 @@ impl<W> DownloadSlots<W> {
             tuning,
             used_slots: 0,
             bytes_in_flight: 0,
-            window_bytes: BYTES_MAX,
+            window_bytes: BASE_WINDOW_BYTES,
             extra_slots: 0,
             arrivals: VecDeque::new(),
             waiting: VecDeque::new(),
@@ -175,7 +175,8 @@ impl<W: PartialEq> DownloadSlots<W> {
         let free_before = self.free_slots();
         let bytes_per_window_time =
             self.bytes_per_second(now).unwrap_or(0) as f64 * WINDOW_TIME.as_secs_f64();
-        self.window_bytes = (bytes_per_window_time as u64).clamp(BYTES_MAX, WINDOW_BYTES_MAX);
+        self.window_bytes =
+            (bytes_per_window_time as u64).clamp(BASE_WINDOW_BYTES, WINDOW_BYTES_MAX);
         self.unpromised_slots += self.free_slots().saturating_sub(free_before);
     }
 
@@ -221,7 +222,7 @@ impl<W: PartialEq> DownloadSlots<W> {
     #[must_use]
     pub fn free_slots(&self) -> usize {
         // A window above `BYTES_MAX` needs a slot for each further batch that fits into it.
-        let further_batches = (self.window_bytes - BYTES_MAX) / u64::from(batch::BYTES_MAX);
+        let further_batches = (self.window_bytes - BASE_WINDOW_BYTES) / u64::from(batch::BYTES_MAX);
         let extra_slots = self.extra_slots.max(further_batches as usize);
         (self.tuning.downloads + extra_slots).saturating_sub(self.used_slots)
     }
@@ -405,8 +406,8 @@ mod tests {
 
     #[test]
     fn a_pull_with_large_pieces_does_not_starve() {
-        let quarter_window = BYTES_MAX as u32 / 4;
-        let whole_window = BYTES_MAX as u32;
+        let quarter_window = BASE_WINDOW_BYTES as u32 / 4;
+        let whole_window = BASE_WINDOW_BYTES as u32;
         let mut slots = full_slots(quarter_window, []);
         slots.join_queue(1, whole_window);
         slots.join_queue(2, ONE_BYTE);
@@ -427,7 +428,7 @@ mod tests {
 
     #[test]
     fn releases_balance_takes_for_any_size() {
-        for piece_sizes in [[1, BYTES_MAX as u32], [BYTES_MAX as u32, 1]] {
+        for piece_sizes in [[1, BASE_WINDOW_BYTES as u32], [BASE_WINDOW_BYTES as u32, 1]] {
             let mut slots = DownloadSlots::<u8>::default();
             let taken: Vec<u32> = piece_sizes
                 .into_iter()

@@ -54,7 +54,7 @@ impl SilentMembers {
 
     /// Whether `member` should be skipped.
     #[must_use]
-    pub fn is_silent(
+    pub fn is_skipped(
         &self,
         member: NodeId,
         packet_count_of: impl Fn(NodeId) -> u64,
@@ -150,7 +150,7 @@ impl OwnStallDetector {
 
     /// Whether this node has just stalled for so long that its peers have given up on it.
     #[must_use]
-    pub fn has_just_stalled(&self, now: Instant) -> bool {
+    pub fn had_recent_long_stall(&self, now: Instant) -> bool {
         self.long_stall_recent_until
             .is_some_and(|until| now < until)
     }
@@ -168,7 +168,7 @@ mod tests {
         let now = Instant::now();
         let mut silent_members = SilentMembers::default();
         let is_skipped = |silent_members: &SilentMembers, packet_count, now| {
-            silent_members.is_silent(member, |_| packet_count, now)
+            silent_members.is_skipped(member, |_| packet_count, now)
         };
         assert!(!is_skipped(&silent_members, 0, now));
         silent_members.record_silence(member, Some(7), now);
@@ -220,7 +220,7 @@ mod tests {
             detector.expect_wake_by(now + Duration::from_millis(100));
             (
                 detector.stall_grace_end(now).map(|until| until - now),
-                detector.has_just_stalled(now),
+                detector.had_recent_long_stall(now),
             )
         };
         for _ in 0..100 {

@@ -338,7 +338,7 @@ impl Membership {
     /// harmless.
     pub fn handle_timer(&mut self, now: Instant) {
         while let Some(timer) = self.timers.pop_due(now) {
-            if self.is_refuted(&timer) {
+            if self.is_suspicion_refuted(&timer) {
                 continue;
             }
             let result = self.foca.handle_timer(timer, &mut self.foca_output);
@@ -351,7 +351,7 @@ impl Membership {
         if self.rejoin.is_due(now) {
             self.rejoin(now);
         }
-        let should_repeat_leave_message = self.departure.take_due_announcement(now);
+        let should_repeat_leave_message = self.departure.take_due_leave_message(now);
         if should_repeat_leave_message {
             let result = self.foca.gossip(&mut self.foca_output);
             self.drain_foca_output(now, result);
@@ -384,7 +384,7 @@ impl Membership {
             self.datagrams.fallback.next_repeat_at(),
             self.death_reports.next_due_at(),
             self.rejoin.due_at(),
-            self.departure.next_announcement_at(),
+            self.departure.next_leave_message_at(),
             schedule_due,
         ]
         .into_iter()
@@ -400,7 +400,7 @@ impl Membership {
     /// Whether `timer` is the deadline of a suspicion that the suspected member has refuted in the
     /// meantime. Given such a timer, `Foca::handle_timer` of foca 2.0 does not mark the member
     /// down, but still tells the member that it is dead, which causes a needless rejoin.
-    fn is_refuted(&self, timer: &Timer<SwimIdentity>) -> bool {
+    fn is_suspicion_refuted(&self, timer: &Timer<SwimIdentity>) -> bool {
         let Timer::ChangeSuspectToDown {
             member_id,
             incarnation,
@@ -537,7 +537,7 @@ impl Membership {
 
     /// Plans a rejoin if another identity claims this member's address with the same or a higher
     /// epoch, since other members may then ignore this one.
-    fn plan_rejoin_if_address_claimed(&mut self, now: Instant) {
+    fn plan_rejoin_if_own_address_claimed(&mut self, now: Instant) {
         if self.rejoin.due_at().is_none()
             && self
                 .conflicting_epoch()

@@ -49,7 +49,7 @@ use darter_tracker::{NodeId, TaskId, UpstreamKey};
 
 use self::home_role::HomeRole;
 pub use self::message::{NodeMessage, NodeOutput, PeerRefusal, RequestNumber, SessionAnswer};
-use self::open_request::OpenRequest;
+use self::open_request::UnansweredRequest;
 use self::pulls::ActivePull;
 pub use self::pulls::{PullEnding, PullStart};
 pub use self::reachability::Reachability;
@@ -92,7 +92,7 @@ pub struct Node {
     /// The turns that peers have requested from this node, until their uploads end.
     turns: BTreeMap<TurnTicket, UploadTurn>,
     /// The calls to homes, and the requests to open a session, that await a response.
-    requests: BTreeMap<RequestNumber, OpenRequest>,
+    requests: BTreeMap<RequestNumber, UnansweredRequest>,
     last_request_number: RequestNumber,
     reachability: Reachability,
     /// Detects that this process was frozen or starved of CPU, because a pulse then comes late.
@@ -221,7 +221,7 @@ impl Node {
     }
 
     /// Resumes the frequent pulses of a node that was idle.
-    fn resume_pulses(&mut self, now: Instant) {
+    fn resume_frequent_pulses(&mut self, now: Instant) {
         self.has_new_work = true;
         self.next_pulse = self.next_pulse.min(now + times::PULSE);
     }
@@ -233,7 +233,7 @@ impl Node {
         self.own_stall_detector.record_wake(now);
         self.own_stall_detector
             .expect_wake_by(self.next_pulse.max(now + times::PULSE));
-        self.own_stall_detector.has_just_stalled(now)
+        self.own_stall_detector.had_recent_long_stall(now)
     }
 
     fn send(&mut self, to: NodeId, task: TaskId, message: NodeMessage) {

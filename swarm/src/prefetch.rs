@@ -12,8 +12,8 @@
 //!
 //! - A client that has requested [`CONSECUTIVE_LAYERS_MIN`] layers in a row probably lacks the
 //!   following ones too. The layers after its last request start one by one, each when less than
-//!   [`LOW_WATER_BYTES`] remain of the layers in progress. A single missing layer triggers no
-//!   prefetch.
+//!   [`START_NEXT_BELOW_BYTES`] remain of the layers in progress. A single missing layer triggers
+//!   no prefetch.
 //! - With [`RequestOrder::Any`], the requested layers need not be in a row, and prefetching begins
 //!   after the requested layer that is earliest in the manifest. For such a client, a layer that
 //!   other members are pulling starts at once, so that all nodes download the same layer while the
@@ -44,7 +44,7 @@ use crate::times;
 /// The next layer starts when fewer bytes than this remain of the layers in progress. A 1 Gb/s link
 /// carries this much in the time that a new layer needs until it keeps the links of all nodes busy.
 /// With 16 nodes and 8 layers at 100 Mb/s, values from 4 to 32 MiB perform the same.
-pub const LOW_WATER_BYTES: u64 = 16 * 1024 * 1024;
+pub const START_NEXT_BELOW_BYTES: u64 = 16 * 1024 * 1024;
 
 /// No layer starts once the prefetched layers that the client has not requested total this many
 /// bytes. For starting a layer that other members are pulling, the limit is higher: the total size
@@ -357,7 +357,7 @@ impl<C: PartialEq, T: Clone> PrefetchPlanner<C, T> {
             .flat_map(|manifest| &mut manifest.layers);
         let confirmed_waste = layers.filter_map(|layer| {
             layer
-                .wasted_bytes_and_time
+                .unconfirmed_waste
                 .take_if(|(_, since)| now >= *since + times::STALE)
         });
         self.wasted_bytes += confirmed_waste.map(|(bytes, _)| bytes).sum::<u64>();
@@ -368,7 +368,7 @@ impl<C: PartialEq, T: Clone> PrefetchPlanner<C, T> {
     #[must_use]
     pub fn deadline(&self) -> Option<Instant> {
         let manifest_deadline = |manifest: &ListedManifest<C, T>| {
-            let has_prefetched = manifest.layers.iter().any(ListedLayer::is_prefetched);
+            let has_prefetched = manifest.layers.iter().any(ListedLayer::has_live_prefetch);
             let free_slot_deadline = manifest
                 .slot_free_since
                 .filter(|_| has_prefetched)
@@ -376,12 +376,12 @@ impl<C: PartialEq, T: Clone> PrefetchPlanner<C, T> {
             let skip_times = manifest
                 .layers
                 .iter()
-                .filter(|layer| layer.is_prefetched())
+                .filter(|layer| layer.has_live_prefetch())
                 .filter_map(|layer| layer.skipped_at);
             let waste_deadlines = manifest
                 .layers
                 .iter()
-                .filter_map(|layer| layer.wasted_bytes_and_time)
+                .filter_map(|layer| layer.unconfirmed_waste)
                 .map(|(_, since)| since + times::STALE);
             let idle_deadline =
                 (manifest.open_requests() == 0).then_some(manifest.last_used + IDLE_MANIFEST_TTL);
@@ -431,7 +431,7 @@ impl<C: PartialEq, T: Clone> PrefetchPlanner<C, T> {
 
     fn evict(&mut self, manifest: ListedManifest<C, T>) {
         for layer in manifest.layers {
-            self.wasted_bytes += layer.wasted_bytes_and_time.map_or(0, |(bytes, _)| bytes);
+            self.wasted_bytes += layer.unconfirmed_waste.map_or(0, |(bytes, _)| bytes);
             // The bytes of a running prefetch are counted later, in `record_prefetch_stopped`.
             if let Some(started) = layer.prefetch {
                 self.orphaned_prefetches.push(started.id);

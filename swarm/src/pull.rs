@@ -66,7 +66,7 @@ impl Pull {
     /// Whether pieces can be exchanged with a member that uses `their_geometry`. `None` means that
     /// the member knows no geometry yet, which is compatible.
     #[must_use]
-    pub fn is_compatible(&self, their_geometry: Option<Geometry>) -> bool {
+    pub fn is_geometry_compatible(&self, their_geometry: Option<Geometry>) -> bool {
         their_geometry.is_none_or(|theirs| theirs == self.downloader.geometry())
     }
 
@@ -85,7 +85,7 @@ impl Pull {
         now: Instant,
     ) {
         match reply {
-            Reply::Registered(response) if !self.is_compatible(response.geometry) => {
+            Reply::Registered(response) if !self.is_geometry_compatible(response.geometry) => {
                 tracing::warn!(
                     task = %self.downloader.id(),
                     %home,
@@ -197,7 +197,7 @@ impl Pull {
 
     /// The number of neighbours that are not downloading and offer all pieces that this node lacks.
     #[must_use]
-    pub fn holder_count(&self) -> usize {
+    pub fn finished_holder_count(&self) -> usize {
         let offers_all_missing_pieces = |(_, offered): &(NodeId, &Bitmap)| {
             let mut stored_or_offered = self.downloader.stored_pieces().clone();
             stored_or_offered.add_all(offered);
@@ -218,7 +218,8 @@ impl Pull {
         let peer_session_count = self.session_counts.get(&peer).copied().unwrap_or_default();
         let is_at_session_limit = peer_session_count >= SESSIONS_PER_PEER_MAX
             || self.session_counts.values().sum::<usize>() >= NEIGHBOURS_MAX;
-        if self.avoids_peers || !self.is_compatible(offer.geometry) || is_at_session_limit {
+        if self.avoids_peers || !self.is_geometry_compatible(offer.geometry) || is_at_session_limit
+        {
             // The downloader counts all sessions with a peer as one, so it is told of the refusal
             // only if no other session with that peer is open.
             if peer_session_count == 0 {
@@ -375,8 +376,11 @@ mod tests {
         pull.handle_reply(node(9), no_lease, Reply::Reported(reported), now);
         assert_eq!(pull.poll_quarters_to_gossip(unverified), Some(0));
         for piece in 0..8 {
-            pull.downloader
-                .handle_pieces(node(1), crate::batch::single(PieceIndex(piece)), now);
+            pull.downloader.handle_stored_pieces(
+                node(1),
+                crate::batch::single(PieceIndex(piece)),
+                now,
+            );
         }
         assert_eq!(pull.poll_quarters_to_gossip(unverified), Some(3));
         assert_eq!(pull.poll_quarters_to_gossip(unverified), None);

@@ -180,7 +180,7 @@ impl Downloader {
             actions: VecDeque::new(),
             rng: StdRng::seed_from_u64(rng_seed),
         };
-        downloader.advance(now);
+        downloader.do_due_work(now);
         downloader
     }
 
@@ -216,7 +216,7 @@ impl Downloader {
         if self.upstream_runs.advice.is_limited_to_one_run {
             0
         } else {
-            self.upstream_runs.upstream_runs_max.max(2) - 1
+            self.upstream_runs.all_pulls_runs_max.max(2) - 1
         }
     }
 
@@ -297,14 +297,14 @@ impl Downloader {
         if is_current_home {
             // If the upstream ignores ranges, the Register may have asked for a lease on the whole
             // blob (`no_ranges`).
-            self.start_whole_if_leased(&response.leases, now);
+            self.start_whole_run_if_leased(&response.leases, now);
             let stop_actions = self
                 .upstream_runs
                 .move_to_new_leases(home, &response.leases);
             self.actions.extend(stop_actions);
             self.open_sessions_with(&response.neighbours, now);
         }
-        self.advance(now);
+        self.do_due_work(now);
     }
 
     /// Handles the response to a PullPiece.
@@ -331,7 +331,7 @@ impl Downloader {
             }
             PullPieceResponse::Pieces(holders) => {
                 self.add_holders_named_by_home(&holders, now);
-                self.link.pull_piece_calls.record_urgent_piece_sources(
+                self.link.pull_piece_calls.record_urgent_piece_holders(
                     &holders,
                     self.tuning.urgent_retry_delay,
                     now,
@@ -359,7 +359,7 @@ impl Downloader {
                 // If the node's limit on runs kept the last call from asking for a lease, and now
                 // allows one, ask immediately.
                 let at_once =
-                    self.link.pull_piece_calls.is_at_run_limit && self.is_another_run_allowed();
+                    self.link.pull_piece_calls.is_at_run_limit && self.node_allows_another_run();
                 self.link
                     .schedule_pull_piece(if at_once { now } else { now + delay });
             }
@@ -367,7 +367,7 @@ impl Downloader {
             // node asks again, and the delay prevents a busy loop.
             PullPieceResponse::Finish { .. } => self.link.schedule_pull_piece(now + times::GONE),
         }
-        self.advance(now);
+        self.do_due_work(now);
     }
 
     /// Handles the response to a ReportPiece. `lease` is the lease that the report was about, if
@@ -389,22 +389,22 @@ impl Downloader {
                 // Ask for the next run. Calls about an urgent piece normally keep a minimum
                 // interval. In a partial read, `is_due_at_once` exempts this call from it.
                 self.link.schedule_pull_piece(now);
-                self.link.pull_piece_calls.is_due_at_once |= self.is_partial_read();
+                self.link.pull_piece_calls.is_due_at_once |= self.wants_only_some_pieces();
             }
         }
-        self.advance(now);
+        self.do_due_work(now);
     }
 
     /// Handles a failed call to a home.
     pub(crate) fn handle_home_failed(&mut self, home: NodeId, error: &TrackerError, now: Instant) {
         self.link.record_failure(home, error, now);
-        self.advance(now);
+        self.do_due_work(now);
     }
 
     // === inputs: pieces ===
 
     /// Handles pieces from a peer, after they have been stored. They may be fewer than requested.
-    pub fn handle_pieces(&mut self, peer: NodeId, pieces: PieceRange, now: Instant) {
+    pub fn handle_stored_pieces(&mut self, peer: NodeId, pieces: PieceRange, now: Instant) {
         let neighbour = self.neighbours.get_mut(&peer);
         let pending_request = neighbour
             .and_then(|neighbour| neighbour.record_delivery(pieces, self.tuning.batch_time, now));
@@ -419,7 +419,7 @@ impl Downloader {
             }
         }
         self.record_imports_arrived(peer, pieces);
-        self.advance(now);
+        self.do_due_work(now);
     }
 
     /// The members whose liveness matters: the home if a response is pending, neighbours with a
@@ -504,7 +504,7 @@ impl Downloader {
                 kind,
             );
         }
-        self.advance(now);
+        self.do_due_work(now);
     }
 
     /// Handles a completed upload to a neighbour, which may allow the next run. The node starts no
@@ -514,7 +514,7 @@ impl Downloader {
         for piece in pieces.iter() {
             self.upstream_runs.record_upload(piece);
         }
-        self.advance(now);
+        self.do_due_work(now);
     }
 
     // === inputs: readers and time ===
@@ -530,14 +530,14 @@ impl Downloader {
             *waiting = WaitingReader { piece, since: now };
         }
         self.move_window(now);
-        self.advance(now);
+        self.do_due_work(now);
     }
 
     /// Records that a reader no longer waits, because it has its piece or its client has
     /// disconnected.
     pub fn handle_reader_gone(&mut self, reader: ReaderId, now: Instant) {
         self.readers.waiting.remove(&reader);
-        self.advance(now);
+        self.do_due_work(now);
     }
 
     /// Sets whether the blob is being prefetched. A prefetch requests little from peers, which
@@ -550,13 +550,13 @@ impl Downloader {
             if self.link.pull_piece_calls.is_at_run_limit {
                 self.link.schedule_pull_piece(now);
             }
-            self.advance(now);
+            self.do_due_work(now);
         }
     }
 
     /// Handles an expired deadline.
     pub fn handle_timeout(&mut self, now: Instant) {
-        self.advance(now);
+        self.do_due_work(now);
     }
 
     // === shared by all inputs ===
@@ -583,9 +583,9 @@ impl Downloader {
 
     /// Makes a full *pass* over the task's state after an event: due calls are sent, turns are
     /// requested from peers, runs continue and expired waits end.
-    fn advance(&mut self, now: Instant) {
+    fn do_due_work(&mut self, now: Instant) {
         self.alarm.record_advance(now);
-        self.upstream_runs.partial_read_reader_count = if self.is_partial_read() {
+        self.upstream_runs.partial_read_reader_count = if self.wants_only_some_pieces() {
             self.readers.waiting.len()
         } else {
             0
@@ -613,7 +613,7 @@ impl Downloader {
 
     /// Clamps a range that another member has sent to this blob's pieces. Returns `None` if no
     /// piece is left.
-    fn clamp_range(&self, range: PieceRange) -> Option<PieceRange> {
+    fn clamp_to_blob(&self, range: PieceRange) -> Option<PieceRange> {
         let count = range
             .end()
             .min(self.geometry.pieces())
@@ -648,7 +648,7 @@ impl Downloader {
     /// Whether silence may count as a failure. After this node has been frozen or starved of CPU,
     /// the peers' responses may still be waiting unread, and healthy peers would be blamed.
     fn may_judge_silence(&self, now: Instant) -> bool {
-        self.alarm.stall_grace_end(now).is_none()
+        self.alarm.late_wake_up_grace_end(now).is_none()
     }
 
     /// Returns the earliest time at which any timer of the task expires. The task wakes after at
@@ -670,7 +670,7 @@ impl Downloader {
         [
             Some(latest_deadline),
             self.unannounced.due_at(),
-            self.alarm.stall_grace_end(now),
+            self.alarm.late_wake_up_grace_end(now),
         ]
         .into_iter()
         .flatten()

@@ -23,7 +23,7 @@ use std::time::Duration;
 
 use darter_tracker::{Bitmap, NodeId, PieceIndex, PieceRange, TaskId};
 
-use crate::download_slots::BYTES_MAX;
+use crate::download_slots::BASE_WINDOW_BYTES;
 use crate::latency::LatencyEstimator;
 use crate::tuning::{PIECES_SERVED_AHEAD_MAX, Tuning};
 use slots::UploadSlots;
@@ -321,7 +321,7 @@ impl Uploads {
     }
 
     /// The extra slots for high latency. Pieces are held in memory, so these slots are capped by
-    /// `BYTES_MAX`, the limit on bytes in flight that downloads use too.
+    /// `BASE_WINDOW_BYTES`, the limit on bytes in flight that downloads use too.
     fn extra_slots(&self) -> usize {
         let piece_bytes_max = self
             .requests
@@ -330,7 +330,8 @@ impl Uploads {
             .max()
             .unwrap_or_default();
         let pieces_within_limit =
-            usize::try_from(BYTES_MAX / u64::from(piece_bytes_max.max(1))).unwrap_or(usize::MAX);
+            usize::try_from(BASE_WINDOW_BYTES / u64::from(piece_bytes_max.max(1)))
+                .unwrap_or(usize::MAX);
         self.latency
             .extra_upload_slots()
             .min(pieces_within_limit.saturating_sub(self.slots.max()))
@@ -469,7 +470,7 @@ impl UnsharedPieces {
     pub const PIECES_MAX: usize = 128;
 
     /// Replaces the candidates. `pieces` must be sorted.
-    pub fn set(&mut self, pieces: impl Iterator<Item = PieceIndex> + Clone) {
+    pub fn set_candidates(&mut self, pieces: impl Iterator<Item = PieceIndex> + Clone) {
         // This runs before every suggestion, and the set rarely changes.
         if self.suggestion_counts.keys().copied().eq(pieces.clone()) {
             return;

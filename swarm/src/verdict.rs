@@ -209,7 +209,7 @@ impl UpstreamHealth {
 
     /// Returns whether probes currently hang, as opposed to failing or succeeding.
     #[must_use]
-    pub fn is_silent(&self, now: Instant) -> bool {
+    pub fn are_probes_hanging(&self, now: Instant) -> bool {
         self.silent_since
             .is_some_and(|since| now >= since + RETRY_INTERVAL)
     }
@@ -334,7 +334,7 @@ impl Attempts {
 
     /// Returns whether the last failure was a 429, which only a working upstream sends.
     #[must_use]
-    pub fn is_rate_limited(&self) -> bool {
+    pub fn was_last_failure_429(&self) -> bool {
         self.was_last_failure_429
     }
 
@@ -361,7 +361,7 @@ impl Attempts {
             || upstreams
                 .iter()
                 .all(|upstream| upstream.has_responded_since(failing_since));
-        let is_down = |upstream| self.is_down(upstream, now);
+        let is_down = |upstream| self.probes_show_ongoing_outage(upstream, now);
         if !self.was_last_failure_429 && upstreams.iter().any(is_down) {
             Verdict::Down
         } else if has_failed_long_enough && works_for_others {
@@ -376,7 +376,7 @@ impl Attempts {
     /// Returns whether the probes show `upstream` to be down, and are recent enough to rule out
     /// that it has recovered.
     #[must_use]
-    pub fn is_down(&self, upstream: &UpstreamHealth, now: Instant) -> bool {
+    pub fn probes_show_ongoing_outage(&self, upstream: &UpstreamHealth, now: Instant) -> bool {
         let down_at = match upstream.down_at(self.timeout) {
             Some(down_at) if down_at <= now => down_at,
             _ => return false,

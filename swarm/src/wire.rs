@@ -285,7 +285,7 @@ pub enum CommandReply {
     /// `Remove`: the task is being pulled or read, so it was not removed.
     InUse,
     /// `Remove`: the member has nothing of the task.
-    NotHeld,
+    NotCached,
     /// `Fetch`: no other member served the task.
     Failed,
 }
@@ -421,7 +421,7 @@ pub enum TurnReply {
     /// The queue is full.
     Busy,
     /// The sender has nothing of the task.
-    NotHeld,
+    NotCached,
     /// The request is still queued. Sent periodically until the final response, so that waiting is
     /// not mistaken for silence.
     Queued,
@@ -443,7 +443,7 @@ pub enum PieceReply {
     /// moment. Retry, or try another peer.
     Busy,
     /// The sender does not have the piece.
-    NotHeld,
+    NotCached,
     /// The request is still queued. Sent periodically until the final response, so that waiting is
     /// not mistaken for silence.
     Queued,

@@ -172,7 +172,7 @@ impl AdminState {
             .is_some_and(|reports| reports.is_hot_restart_in_progress());
         // This node's list of members may be incomplete while it starts, stops or is isolated, and
         // during a member's hot restart.
-        let knows_all_members = self.readiness.is_set()
+        let knows_all_members = self.readiness.is_ready()
             && !self.stop_clients.is_cancelled()
             && !is_hot_restart_in_progress
             && !self.tracker.is_isolated();
@@ -187,13 +187,13 @@ impl AdminState {
     }
 
     /// Returns the name of the last member that had this gossip address.
-    pub(super) fn last_member_name_at(&self, gossip_address: SocketAddr) -> Option<String> {
+    pub(super) fn name_last_seen_at_address(&self, gossip_address: SocketAddr) -> Option<String> {
         self.member_names.as_ref()?.last_name_at(gossip_address)
     }
 
     /// Asks all members for their reports, and lists all nodes. Those that need attention come
     /// first.
-    pub(super) async fn nodes(&self) -> Vec<NodeView> {
+    pub(super) async fn collect_node_reports(&self) -> Vec<NodeView> {
         // This node's report includes the problems that `darter node configure` has last found.
         self.refresh_runtime_problems().await;
         let own_view = |gossip_address| {
@@ -251,7 +251,7 @@ impl AdminState {
             NodeView::unreported(state, member.gossip_address, name)
         }));
         let silent_view = |address| {
-            let name = self.last_member_name_at(address).unwrap_or_default();
+            let name = self.name_last_seen_at_address(address).unwrap_or_default();
             NodeView::unreported(NodeCondition::Silent, address, name)
         };
         nodes.extend(

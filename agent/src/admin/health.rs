@@ -27,7 +27,7 @@ use super::state::AdminState;
 
 /// A client's `CONNECT` tunnel that carries this much probably carries layers. Token services and
 /// package mirrors send less.
-pub(super) const LAYER_TRAFFIC_BYTES_MIN: u64 = 10 * 1024 * 1024;
+pub(super) const LARGE_DOWNLOAD_BYTES_MIN: u64 = 10 * 1024 * 1024;
 
 /// The start of the message with which the check `tunnels` passes although it has found
 /// downloads that are not shared. `darter status` looks for this text, so that it shows the check.
@@ -94,7 +94,7 @@ pub(super) struct NodeHealth {
     /// The registries at which a client has failed to sign in through a *mirror port*: a port of
     /// the agent that serves one registry to CRI-O or podman. Such a client then pulls from the
     /// registry directly.
-    pub(super) registries_refusing_at_mirror: Vec<String>,
+    pub(super) registries_with_failed_sign_in: Vec<String>,
     /// The mirror ports for which CRI-O has credentials.
     pub(super) mirrors_with_credentials: Vec<SocketAddr>,
     /// A sentence that names the runtimes that have used this agent, or `None` if none has.
@@ -195,7 +195,7 @@ impl NodeHealth {
         // smallest blob that exceeds the cache, it helps all of them.
         let smallest_oversize_bytes = admin.store.max_bytes().saturating_add(1);
         let cache_fits_any_blob = admin
-            .sizes
+            .size_thresholds
             .is_longer_than_two_parts(smallest_oversize_bytes);
         // `Failed` means that a registry gave no usable response. The cause may be that the runtime
         // uses an outbound HTTP proxy and the agent does not. `runtime_config_status` reports that
@@ -229,7 +229,7 @@ impl NodeHealth {
                 .iter()
                 .any(|miss| miss.first_at <= layer_stored_at && is_soon_enough(miss))
         };
-        let blind_tunnel_bytes = admin.metrics.tunnels.bytes_by_host();
+        let blind_tunnel_bytes = admin.metrics.blind_tunnels.bytes_by_host();
         // `runtime_bypasses` has the layers for which the runtime has *skipped the agent*: it has
         // got them without the agent serving them. If blind tunnels account for all bytes of such
         // layers, the check `tunnels` reports them, and the check `clients` does not.
@@ -255,7 +255,7 @@ impl NodeHealth {
         };
         let transfers = &admin.proxy.transfers;
         Self {
-            ready: admin.readiness.is_set(),
+            ready: admin.readiness.is_ready(),
             degradations: admin.degradations.failures(),
             proxy_address: admin.proxy_address,
             draining_transfer_count: transfers
@@ -269,12 +269,19 @@ impl NodeHealth {
             blind_tunnel_bytes,
             trusted_registries: admin.trusted_registries.clone(),
             hijack_hosts: admin.hijack_hosts.clone(),
-            registries_refusing_at_mirror: misses.mirror_challenges.rejecting_hosts(MISS_WINDOW),
+            registries_with_failed_sign_in: misses
+                .mirror_challenges
+                .hosts_with_failed_sign_in(MISS_WINDOW),
             images_problem: admin.images.problem(),
             hold_problem: admin.hold.problem(),
             credential_provider_problem: admin.proxy.credential_provider_problem(),
             mirrors_with_credentials: admin.metrics.runtime_requests.mirrors_with_credentials(),
-            runtime_summary: runtime::describe_last_use(&admin.metrics.runtime_requests.latest()),
+            runtime_summary: runtime::describe_last_use(
+                &admin
+                    .metrics
+                    .runtime_requests
+                    .latest_per_runtime_and_registry(),
+            ),
             is_runtime_configured: configured_at.is_some(),
             has_runtime_skipped_agent: skipped_agent_at.is_some(),
             registry_demanding_credentials: misses.last_host_demanding_credentials(),
@@ -526,7 +533,7 @@ impl NodeHealth {
             used_bytes,
             max_bytes,
             free_bytes,
-            slow_disk_drop_count,
+            slow_disk_dropped_blob_count: slow_disk_drop_count,
         } = &self.cache;
         if let Some(fault) = fault {
             return Err(fault.clone());
@@ -581,14 +588,14 @@ impl NodeHealth {
                 "the container runtime got layers without this agent. {cause}"
             ));
         }
-        if !self.registries_refusing_at_mirror.is_empty() {
+        if !self.registries_with_failed_sign_in.is_empty() {
             return Err(format!(
                 "{} has refused podman or CRI-O at this agent's mirror. Either the image does \
                  not exist, or it is private and bypasses this agent. To share private images, \
                  make the agent CRI-O's proxy, as docs/runtimes.md shows. Never give CRI-O \
                  credentials for the mirror: every pod on the node could then pull private images \
                  without a pull secret",
-                abbreviated_list(&self.registries_refusing_at_mirror)
+                abbreviated_list(&self.registries_with_failed_sign_in)
             ));
         }
         Ok(match &self.runtime_summary {
@@ -645,12 +652,12 @@ impl NodeHealth {
         let mut heavy_traffic_hosts: Vec<_> = self
             .blind_tunnel_bytes
             .iter()
-            .filter(|(_, bytes)| **bytes >= LAYER_TRAFFIC_BYTES_MIN)
+            .filter(|(_, bytes)| **bytes >= LARGE_DOWNLOAD_BYTES_MIN)
             .collect();
         if heavy_traffic_hosts.is_empty() {
             return Ok(format!(
                 "no host has sent {} or more through the proxy without being shared",
-                ByteSize(LAYER_TRAFFIC_BYTES_MIN)
+                ByteSize(LARGE_DOWNLOAD_BYTES_MIN)
             ));
         }
         heavy_traffic_hosts.sort_by_key(|(_, bytes)| std::cmp::Reverse(**bytes));

@@ -77,7 +77,7 @@ fn redact_variables(variables: impl Iterator<Item = (OsString, OsString)>) -> Ve
             // looks like a PEM key or a cluster's secret.
             let expects_secret_file = name.ends_with("_FILE") || name.ends_with("_KEY");
             let is_harmless_setting = darter_config::is_known_variable(&name)
-                && !(expects_secret_file && darter_config::may_be_secret(value.as_ref()))
+                && !(expects_secret_file && darter_config::may_be_secret_not_path(value.as_ref()))
                 && !darter_config::looks_like_secret(&value.to_string_lossy());
             let is_safe = is_harmless_setting || SAFE_VARIABLES.contains(&&*name);
             let value = if is_safe {

@@ -63,7 +63,7 @@ impl PullSummary {
     /// Groups the pulls in `running` and `ended` by image or model, and returns a summary of each
     /// group. A running pull is given as the record that it would have if it ended now. `ended` and
     /// the result have the newest first.
-    pub(crate) fn group(running: &[EndedPull], ended: &[EndedPull]) -> Vec<Self> {
+    pub(crate) fn group_by_image_or_model(running: &[EndedPull], ended: &[EndedPull]) -> Vec<Self> {
         let mut groups: Vec<PullGroup<'_>> = Vec::new();
         for (index, pull) in running.iter().chain(ended).enumerate() {
             let name = model_name(pull).unwrap_or_else(|| pull_name(pull).to_owned());
@@ -310,7 +310,7 @@ mod tests {
             layer("r/app:1", "a", 101),
             layer("r/app:1", "a", 50),
         ];
-        let summaries = PullSummary::group(&running, &ended);
+        let summaries = PullSummary::group_by_image_or_model(&running, &ended);
         let figures = summaries
             .iter()
             .map(|pull| (&*pull.name, pull.is_running, pull.bytes, pull.duration_ms));
@@ -332,7 +332,7 @@ mod tests {
             file("hub.example/datasets/org/m/resolve/abc/a.bin"),
             file("files.example/a.bin"),
         ];
-        let summaries = PullSummary::group(&[], &ended);
+        let summaries = PullSummary::group_by_image_or_model(&[], &ended);
         let figures = summaries
             .iter()
             .map(|pull| (&*pull.name, &*pull.upstream, pull.bytes));
@@ -359,7 +359,7 @@ mod tests {
             (vec![failed("a", PullError::Abandoned), done("b")], false),
             (vec![failed("a", PullError::Abandoned)], true),
         ] {
-            let summary = &PullSummary::group(&[], &ended)[0];
+            let summary = &PullSummary::group_by_image_or_model(&[], &ended)[0];
             assert_eq!(summary.error.is_some(), is_unfinished, "{ended:?}");
         }
     }
@@ -371,7 +371,8 @@ mod tests {
             duration_ms: 6000,
             ..layer("r/app", "b", 15)
         };
-        let summaries = PullSummary::group(&[], &[abandoned, layer("r/app", "a", 10)]);
+        let summaries =
+            PullSummary::group_by_image_or_model(&[], &[abandoned, layer("r/app", "a", 10)]);
         assert_eq!(summaries[0].duration_ms, 1000);
         assert_eq!(summaries[0].ended, "1970-01-01T00:00:10Z");
     }

@@ -43,7 +43,7 @@ pub(super) enum RuntimeConfigStatus {
 
 /// The latest contents of the problems file, or `None` if it is missing or invalid.
 #[derive(Debug, Default)]
-pub struct RuntimeProblems(Mutex<Option<SavedProblems>>);
+pub struct RuntimeConfigProblems(Mutex<Option<SavedProblems>>);
 
 impl AdminState {
     /// Returns the problems that apply now. `has_registry_failed` says whether a registry has
@@ -53,8 +53,11 @@ impl AdminState {
             return RuntimeConfigStatus::Unknown;
         };
         // Requests may have disproved further problems since the file was last read.
-        saved.drop_connected(
-            &self.metrics.runtime_requests.latest(),
+        saved.drop_connected_registries(
+            &self
+                .metrics
+                .runtime_requests
+                .latest_per_runtime_and_registry(),
             &self.trusted_registries,
         );
         let mut variables = PROXY_VARIABLES.into_iter();
@@ -91,11 +94,14 @@ impl AdminState {
     /// agent restarts.
     async fn read_runtime_problems(&self) {
         let cache_dir = self.store.path().to_owned();
-        let requests = self.metrics.runtime_requests.latest();
+        let requests = self
+            .metrics
+            .runtime_requests
+            .latest_per_runtime_and_registry();
         let trusted = self.trusted_registries.clone();
         let load_and_prune = move || {
             let mut saved = problem::load(&cache_dir)?;
-            if saved.drop_connected(&requests, &trusted)
+            if saved.drop_connected_registries(&requests, &trusted)
                 && let Err(error) = problem::save(&cache_dir, &saved.problems)
             {
                 tracing::debug!(

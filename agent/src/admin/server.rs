@@ -328,7 +328,7 @@ impl AdminState {
         request: &Request<Incoming>,
         client: AdminClientAddresses,
     ) -> AdminResponse {
-        let (status, summary) = if self.readiness.is_set() {
+        let (status, summary) = if self.readiness.is_ready() {
             (StatusCode::OK, "ok")
         } else {
             (StatusCode::SERVICE_UNAVAILABLE, "starting")
@@ -393,7 +393,7 @@ impl AdminState {
             "/api/v1/images" => json(&self.images.list(&*self.proxy).await),
             "/api/v1/hold" => json(&self.query_hold_entries(request.uri().query()).await),
             "/api/v1/why" => self.why(request.uri().query()).await,
-            "/api/v1/cluster" => json(&self.nodes().await),
+            "/api/v1/cluster" => json(&self.collect_node_reports().await),
             // The old and the new agent of a hot restart share this port. The startup probe of the
             // new agent's pod may therefore reach the old one, and must not succeed there. That
             // probe has the query `started`. `stop_clients` is cancelled once this agent stops
@@ -430,10 +430,15 @@ impl AdminState {
             "/api/v1/pulls" => json(&self.recent_pulls()),
             "/api/v1/missed" => json(&missed::views(self.metrics.misses.records())),
             "/api/v1/outages" => json(&OutagesView::from_log(&self.metrics.outages)),
-            "/api/v1/tunnels" => json(&self.metrics.tunnels.bytes_by_host()),
-            "/api/v1/runtimes" => json(&self.metrics.runtime_requests.latest()),
+            "/api/v1/tunnels" => json(&self.metrics.blind_tunnels.bytes_by_host()),
+            "/api/v1/runtimes" => json(
+                &self
+                    .metrics
+                    .runtime_requests
+                    .latest_per_runtime_and_registry(),
+            ),
             "/api/v1/hub" => json(&serde_json::json!({"url": self.preheats.redacted_hub_url()})),
-            "/api/v1/folders" => json(&self.hold.space().to_json()),
+            "/api/v1/folders" => json(&self.hold.space_used_by_folders().to_json()),
             "/api/v1/holdings" => json(&self.announced_progress()),
             "/api/v1/homes" => match self.home_addresses(request.uri().query()) {
                 Some(homes) => json(&homes),

@@ -24,7 +24,7 @@ use super::access::AdminAccess;
 use super::certificates::Certificates;
 use super::degradations::Degradations;
 use super::history::History;
-use super::runtime::RuntimeProblems;
+use super::runtime::RuntimeConfigProblems;
 use crate::hold::HoldStatus;
 use crate::preheat::Preheats;
 
@@ -46,7 +46,7 @@ impl Readiness {
 
     /// Returns whether the agent is ready.
     #[must_use]
-    pub fn is_set(&self) -> bool {
+    pub fn is_ready(&self) -> bool {
         self.0.is_cancelled()
     }
 
@@ -90,7 +90,7 @@ pub struct AdminState {
     /// Asks the members for their health; `None` without the cluster's secret.
     pub member_reports: Option<Arc<MemberReports>>,
     /// The faults in the container runtime's configuration.
-    pub runtime_problems: RuntimeProblems,
+    pub runtime_problems: RuntimeConfigProblems,
     /// Whether the runtime is expected to have images that it has not pulled, because they were
     /// loaded from a file or built on this node. Such an image looks like one that was pulled
     /// without the agent, so the health check for those pulls is then more lenient. This is set if
@@ -98,7 +98,7 @@ pub struct AdminState {
     pub expects_unpulled_images: bool,
     /// The size thresholds. They decide whether a blob that is larger than the cache can still be
     /// shared, in parts.
-    pub sizes: Sizes,
+    pub size_thresholds: Sizes,
     /// The trusted registries, which are the keys of the configuration's section `registries`.
     pub trusted_registries: Vec<HostPort>,
     /// The entries of `hijack.hosts` for which the agent's CA may sign. The agent intercepts the

@@ -73,7 +73,7 @@ impl TaskView {
 pub(super) async fn remove(id_or_digest: &str, pulls: &Arc<Pulls>) -> AdminResponse {
     let removed = match id_or_digest.parse() {
         Ok(task) => command::remove(task, pulls).await,
-        Err(_) => CommandReply::NotHeld,
+        Err(_) => CommandReply::NotCached,
     };
     let (status, text) = match removed {
         CommandReply::Done => (StatusCode::OK, "removed from this node\n"),
@@ -81,7 +81,7 @@ pub(super) async fn remove(id_or_digest: &str, pulls: &Arc<Pulls>) -> AdminRespo
             StatusCode::CONFLICT,
             "the task is being pulled or read, so it was not removed: try again later\n",
         ),
-        CommandReply::NotHeld => (StatusCode::NOT_FOUND, "no such task in the cache\n"),
+        CommandReply::NotCached => (StatusCode::NOT_FOUND, "no such task in the cache\n"),
         // A removal on this node fails only when the agent is stopping, and never replies
         // `Working`.
         CommandReply::Failed | CommandReply::Working => {

@@ -101,7 +101,7 @@ impl AdminState {
         let addresses_without_member =
             members::addresses_without_member(&roster, &bootstrap_addresses);
         let name_at = |address| {
-            self.last_member_name_at(address)
+            self.name_last_seen_at_address(address)
                 .unwrap_or_else(|| address.to_string())
         };
         view.silent.extend(addresses_without_member.map(name_at));

@@ -151,7 +151,7 @@ impl BlobReporter {
             if is_selected(home, is_large_file) && !self.pulls.running.tasks().contains(&task) {
                 let may_announce_blob = true;
                 self.pulls
-                    .register_stored(home, task, may_announce_blob)
+                    .register_stored_pieces(home, task, may_announce_blob)
                     .await;
                 tokio::time::sleep(REPORT_INTERVAL).await;
             }
@@ -163,7 +163,7 @@ impl BlobReporter {
         let mut sharer = RuntimeBlobSharer::new(self.pulls.clone());
         loop {
             self.pulls
-                .announce_to_home(sharer.share_next_blob().await)
+                .register_with_current_home(sharer.share_next_blob().await)
                 .await;
         }
     }
@@ -202,7 +202,7 @@ impl BlobReporter {
         {
             let may_announce_blob = true;
             self.pulls
-                .register_stored(home, task, may_announce_blob)
+                .register_stored_pieces(home, task, may_announce_blob)
                 .await;
         }
     }

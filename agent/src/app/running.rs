@@ -321,7 +321,7 @@ impl RunningAgent {
     /// Hands over to a successor in this process, which then takes the place of `self`.
     ///
     /// # Errors
-    /// Fails if the successor cannot start. Call [`Self::restart_if_released`] then.
+    /// Fails if the successor cannot start. Call [`Self::restart_if_cache_released`] then.
     pub async fn replace(&mut self, config: Config) -> anyhow::Result<()> {
         let inheritance = self.inheritance.with_listeners_for(&config)?;
         let setup = AgentSetup {
@@ -337,7 +337,7 @@ impl RunningAgent {
     ///
     /// # Errors
     /// Fails if an agent with that configuration no longer starts either.
-    pub async fn restart_if_released(&mut self) -> anyhow::Result<()> {
+    pub async fn restart_if_cache_released(&mut self) -> anyhow::Result<()> {
         if !self.has_released_cache() {
             return Ok(());
         }
@@ -478,7 +478,7 @@ impl RunningAgent {
             if !can_clients_queue {
                 let _ = timeout_at(final_phase_start, transfers.wait_for_current_jobs()).await;
             }
-            transfers.pause_until_idle(BACKLOG_TIME_MAX).await;
+            transfers.pause_accepting_until_idle(BACKLOG_TIME_MAX).await;
         };
         timeout_at(deadline - DRAIN_MIN, drained).map(drop)
     }

@@ -232,7 +232,7 @@ impl Service {
                 degradations.record(kind_if_failed, &error, ttl);
             }
         }
-        self.agent.restart_if_released().await
+        self.agent.restart_if_cache_released().await
     }
 
     /// Runs the old agent's side of a hot restart, and returns the successor if it has started.
@@ -276,7 +276,7 @@ impl Service {
         if self.agent.has_released_cache() {
             successor.kill_if_stuck().await;
         }
-        self.agent.restart_if_released().await.map(|()| None)
+        self.agent.restart_if_cache_released().await.map(|()| None)
     }
 
     /// Finishes the transfers after a hot restart whose successor is in the same PID namespace.

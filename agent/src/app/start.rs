@@ -45,7 +45,7 @@ use super::running::{
     UPLOAD_DRAIN,
 };
 use super::{epoch, housekeeping, known_members, seed, taint, wiring, zone};
-use crate::admin::{AdminState, History, Readiness, RuntimeProblems, WebPageViewerPermits};
+use crate::admin::{AdminState, History, Readiness, RuntimeConfigProblems, WebPageViewerPermits};
 use crate::hold::{self, HoldStatus};
 use crate::preheat::{PreheatContext, Preheats};
 use crate::rollout::{make_room, rollback};
@@ -466,11 +466,11 @@ impl Backend {
             commander,
             member_names,
             member_reports: reports,
-            runtime_problems: RuntimeProblems::default(),
+            runtime_problems: RuntimeConfigProblems::default(),
             trusted_registries: config.registries.keys().cloned().collect(),
             // These are the hosts of `hijack.hosts` for which the CA may sign.
             hijack_hosts: config.hijack.signable_hosts(),
-            sizes: config.sizes,
+            size_thresholds: config.sizes,
             // With the runtime's socket, the agent also lists images that were imported into the
             // runtime or built on this node. So images are expected to arrive without a pull.
             expects_unpulled_images: config.cache.runtime_socket.is_some(),

@@ -22,8 +22,8 @@ use std::path::{Path, PathBuf};
 
 use clap::Subcommand;
 use darter_common::terminal::print_error;
-use darter_runtimes::forget_problems;
 use darter_runtimes::pod::ContainerdArgs;
+use darter_runtimes::remove_saved_problems;
 use tokio::signal::unix::{SignalKind, signal};
 
 pub use environment::PodEnvironment;
@@ -94,7 +94,7 @@ pub async fn run(command: &PodCommand) -> anyhow::Result<()> {
             // containerd` runs in the next init container and saves a new list, unless this pod
             // does not configure the runtime.
             let result = set_cache_owner_and_mode(*owner, directory)
-                .and_then(|()| forget_problems(directory));
+                .and_then(|()| remove_saved_problems(directory));
             if let Err(error) = result {
                 print_error(&format!(
                     "{}: {error}; the agent may have to run without a cache",

@@ -15,7 +15,7 @@ use super::context::{HoldContext, HoldError};
 use crate::preheat::NodeUnpack;
 use crate::preheat::client::{PreheatClient, PreheatProgress};
 use crate::preheat::error::FetchError;
-use crate::preheat::job::{PreheatJob, PreheatQueues};
+use crate::preheat::job::{PreheatJob, PreheatLocks};
 
 /// Prepares the preheat's HTTP client for an entry's downloads. `previous_downloads` are those of
 /// the entry's previous revision. If one of them is still cached, the client sends its request so
@@ -63,7 +63,7 @@ pub(super) async fn preheat_and_pin(
 ) -> Result<Vec<(TaskId, u64)>, HoldError> {
     let preheats = &context.preheats;
     let mut downloads = job
-        .run(preheats, &PreheatQueues::default(), progress)
+        .run(preheats, &PreheatLocks::default(), progress)
         .await?;
     // `downloads` omits what the swarm cannot share, and so may be empty. An image then still has
     // something to pin, because its manifests are added below.
@@ -93,11 +93,11 @@ pub(super) async fn preheat_and_pin(
                 .await,
         );
     }
-    pin_and_write(context, entry_name, downloads).await
+    pin_and_write_to_disk(context, entry_name, downloads).await
 }
 
 /// Pins an entry's downloads and writes them to the disk. Returns them without duplicates.
-pub(super) async fn pin_and_write(
+pub(super) async fn pin_and_write_to_disk(
     context: &HoldContext,
     entry_name: &str,
     downloads: Vec<(TaskId, u64)>,
@@ -116,7 +116,7 @@ pub(super) async fn pin_and_write(
         .into());
     }
     let downloads = Vec::from_iter(downloads);
-    replace_pins(context, entry_name, &downloads);
+    replace_pins_and_check_cached(context, entry_name, &downloads);
     for task in cached_tasks(context, &downloads) {
         store.persist(&task).await?;
     }
@@ -125,7 +125,7 @@ pub(super) async fn pin_and_write(
 
 /// Pins those of `downloads` that are cached, and replaces the entry's earlier pins. Returns
 /// whether all of them are cached.
-pub(super) fn replace_pins(
+pub(super) fn replace_pins_and_check_cached(
     context: &HoldContext,
     entry_name: &str,
     downloads: &[(TaskId, u64)],

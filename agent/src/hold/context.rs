@@ -177,7 +177,7 @@ impl HoldContext {
         let resolve = async |request: &PreheatRequest| {
             let mut job = PreheatJob::new(request, &self.preheats)?;
             job.client.stale_responses = stale_responses.clone();
-            let digest = job.resolve_and_lock_image_digest().await?;
+            let digest = job.resolve_and_use_image_digest().await?;
             Ok::<_, HoldError>((job, digest))
         };
         let Some(login_file) = &entry.login_file else {

@@ -173,7 +173,7 @@ impl FolderDisk {
             .filter_map(|name| self.read_record(&name));
         Ok(records
             .flat_map(|record| record.files)
-            .filter(|file| self.is_complete(&file.key))
+            .filter(|file| self.is_complete_and_undamaged(&file.key))
             .filter_map(|file| file.sha256)
             .collect())
     }
@@ -196,7 +196,7 @@ impl FolderDisk {
 
     /// Returns whether the file `key` has been written to its end, and not been found damaged
     /// since.
-    pub(super) fn is_complete(&self, key: &str) -> bool {
+    pub(super) fn is_complete_and_undamaged(&self, key: &str) -> bool {
         let path = self.stored_file_path(key);
         path.is_file() && path.with_extension(HASH_EXTENSION).exists()
     }
@@ -290,7 +290,7 @@ impl FolderDisk {
         let _hard_links = lock(&self.hard_links_lock);
         let stored = self.stored_file_path(key);
         let staged = self.staged_path(name, path);
-        let file = if self.is_complete(key) {
+        let file = if self.is_complete_and_undamaged(key) {
             None
         } else {
             ignore_not_found(fs::remove_file(stored.with_extension(HASH_EXTENSION)))?;
@@ -318,7 +318,7 @@ impl FolderDisk {
     /// is.
     pub(super) fn stage_if_complete(&self, name: &str, path: &str, key: &str) -> io::Result<bool> {
         let _hard_links = lock(&self.hard_links_lock);
-        if !self.is_complete(key) {
+        if !self.is_complete_and_undamaged(key) {
             return Ok(false);
         }
         let staged = self.staged_path(name, path);
@@ -341,7 +341,7 @@ impl FolderDisk {
         for bytes in documents.iter().map(AsRef::as_ref) {
             let hash = blake3::hash(bytes);
             let key = hash.to_string();
-            if !self.is_complete(&key) {
+            if !self.is_complete_and_undamaged(&key) {
                 let mut file = File::create(self.stored_file_path(&key))?;
                 file.write_all(bytes)?;
                 self.sync_and_mark_complete(&key, &file, bytes.len() as u64, &hash)?;
@@ -417,7 +417,7 @@ impl FolderDisk {
         for name in self.entry_names()? {
             let files = self.read_record(&name).unwrap_or_default().files;
             if files.iter().any(|file| file.key == key) {
-                self.unpublish(&name)?;
+                self.unlink_current_revision(&name)?;
             }
         }
         let _hard_links = lock(&self.hard_links_lock);
@@ -517,14 +517,14 @@ impl FolderDisk {
     }
 
     /// Discards the staged files of the revision that was being fetched.
-    pub(super) fn unstage(&self, name: &str) -> io::Result<()> {
+    pub(super) fn discard_staged_files(&self, name: &str) -> io::Result<()> {
         remove_tree(&self.entry_directory(name).join("staged"))?;
         self.clear_progress(name)?;
         self.release_reservation(name)
     }
 
     /// Removes the link to the current revision, so that no new pod gets it.
-    pub(super) fn unpublish(&self, name: &str) -> io::Result<()> {
+    pub(super) fn unlink_current_revision(&self, name: &str) -> io::Result<()> {
         match self.current_revision_path(name) {
             Ok(Some(_)) => fs::remove_file(self.root.join(name)),
             _ => Ok(()),
@@ -575,7 +575,7 @@ impl FolderDisk {
     /// keep working. New pods get no folder until a revision is published under `new_name`.
     pub(super) fn rename_entry(&self, name: &str, new_name: &str) -> io::Result<()> {
         let _revisions = lock(&self.revisions_lock);
-        self.unpublish(name)?;
+        self.unlink_current_revision(name)?;
         fs::rename(self.entry_directory(name), self.entry_directory(new_name))
     }
 

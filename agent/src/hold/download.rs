@@ -7,8 +7,8 @@
 //! a file is to link it into the folder's next revision.
 //!
 //! A model's file is *small* if it is too short to be pulled through the swarm
-//! (`HubDocuments::is_small_file`). For outages, the proxy saves such a file as a *document*, whose
-//! task is derived from the file's SHA-256.
+//! (`HubDocuments::is_too_short_for_swarm`). For outages, the proxy saves such a file as a
+//! *document*, whose task is derived from the file's SHA-256.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -102,7 +102,9 @@ impl Destination for Download<'_> {
         let is_access_proven = held_file.task.is_some() || has_listed_length;
         // The proxy saves a small file for outages only if all of it is read. So a small file is
         // downloaded even if this node has stored it already.
-        let is_small = listed.size.is_some_and(HubDocuments::is_small_file);
+        let is_small = listed
+            .size
+            .is_some_and(HubDocuments::is_too_short_for_swarm);
         let known_key = key_from_digest_or_task(&listed.url, &held_file).filter(|_| !is_small);
         let key = known_key.clone().filter(|_| is_access_proven);
         // A random key is temporary, until `finish` gives the file its final one.

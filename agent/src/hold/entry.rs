@@ -63,7 +63,8 @@ impl HeldEntry {
     /// cache can evict it. Blocking.
     pub(super) fn restore(context: Arc<HoldContext>, entry: HoldEntry) -> Self {
         let record = context.disk.read_record(&entry.name).unwrap_or_default();
-        let is_cached = cached::replace_pins(&context, &entry.name, &record.pinned_tasks);
+        let is_cached =
+            cached::replace_pins_and_check_cached(&context, &entry.name, &record.pinned_tasks);
         let has_folder_if_wanted = !entry.wants_held_folder
             || context.disk.has_complete_folder(&entry.name, &record.files);
         let state = EntryState {
@@ -186,7 +187,7 @@ impl HeldEntry {
         let context = &self.context;
         let name = &self.entry.name;
         if !self.entry.wants_held_folder {
-            return cached::replace_pins(context, name, &self.record.pinned_tasks);
+            return cached::replace_pins_and_check_cached(context, name, &self.record.pinned_tasks);
         }
         let checked = folder::check_and_resume_sharing(context, name, &self.record).await;
         let warn =
@@ -283,7 +284,7 @@ impl HeldEntry {
             );
         }
         if matches!(error, HoldError::Disk(DiskError::Space { .. })) {
-            let old_revisions_text = self.context.status.space().describe_old();
+            let old_revisions_text = self.context.status.space_used_by_folders().describe_old();
             let advice = self
                 .state
                 .space_saving_advice
@@ -315,7 +316,7 @@ impl HeldEntry {
             if will_resume {
                 Ok(disk.release_reservation(&name)?)
             } else {
-                Ok(disk.unstage(&name)?)
+                Ok(disk.discard_staged_files(&name)?)
             }
         });
         if let Err(error) = freed.await {
@@ -472,7 +473,7 @@ impl HeldEntry {
                     if !is_folder {
                         // The entry may have been a folder before. So the link through which pods
                         // get the folder is removed, as are the hub's documents beside it.
-                        disk.unpublish(&name)?;
+                        disk.unlink_current_revision(&name)?;
                         disk.replace_documents(&name, &[] as &[&[u8]])?;
                     }
                     Ok(disk.save_record(&name, &record_to_save)?)
@@ -493,7 +494,11 @@ impl HeldEntry {
         self.context
             .run_disk_work(move |disk| Ok(disk.link_volumes(&entry)?))
             .await?;
-        cached::replace_pins(&self.context, &self.entry.name, &record.pinned_tasks);
+        cached::replace_pins_and_check_cached(
+            &self.context,
+            &self.entry.name,
+            &record.pinned_tasks,
+        );
         self.update_state(|state| {
             state.is_ready = true;
             state.commit_or_digest.clone_from(&record.commit);

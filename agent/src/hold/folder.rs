@@ -30,7 +30,7 @@ pub(super) async fn fetch(
         let is_stored = file
             .digest
             .is_some_and(|digest| stored_sha256s.contains(&hex_digits(digest)));
-        !is_stored && !resumption.was_complete_in_folder(file)
+        !is_stored && !resumption.was_complete_outside_cache(file)
     });
     let lacking_bytes = lacking_files
         .filter_map(|file| file.size)
@@ -108,7 +108,7 @@ pub(super) async fn check_and_resume_sharing(
     let is_intact = context.run_disk_work(move |disk| {
         let is_complete = record
             .files_outside_cache()
-            .all(|file| disk.is_complete(&file.key));
+            .all(|file| disk.is_complete_and_undamaged(&file.key));
         Ok(is_complete && disk.has_complete_folder(&entry_name, &record.files))
     });
     Ok(is_intact.await?)

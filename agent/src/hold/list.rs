@@ -42,7 +42,7 @@ fn update_volume_links(context: &HoldContext, starting: &[HoldEntry]) -> io::Res
         let record = context.disk.read_record(&entry.name);
         // A content ID identifies what the entry names. All revisions of a model share one ID.
         if record.is_none_or(|record| record.content_id != content_id(entry)) {
-            context.disk.unpublish(&entry.name)?;
+            context.disk.unlink_current_revision(&entry.name)?;
         }
     }
     starting

@@ -78,7 +78,7 @@ impl ModelFetch<'_> {
         } = self;
         // This fails before any download if the revision is larger than the cache can pin.
         self.client
-            .add_to_total(revision.total_known_bytes(), progress)?;
+            .add_to_total_within_limit(revision.total_known_bytes(), progress)?;
         let completed_earlier =
             Resumption::load(context, entry_name, progress, previous, record).await?;
         // This fetches only the files that no earlier attempt has left in the cache.
@@ -98,7 +98,8 @@ impl ModelFetch<'_> {
             .preheats
             .check_still_cached(&tasks_and_lengths)
             .await?;
-        record.pinned_tasks = cached::pin_and_write(context, entry_name, tasks_and_lengths).await?;
+        record.pinned_tasks =
+            cached::pin_and_write_to_disk(context, entry_name, tasks_and_lengths).await?;
         Ok(())
     }
 }

@@ -76,7 +76,8 @@ impl Mounts {
         let tables = in_proc.filter_map(|entry| read_table(&entry.path().join("mountinfo")));
         let is_in_host_namespace = fs::read_link("/proc/self/ns/pid")
             .is_ok_and(|namespace| namespace == Path::new(HOST_PID_NAMESPACE));
-        // Under systemd's `ProtectProc`, the processes of other users are hidden, such as process 1.
+        // Under systemd's `ProtectProc`, the processes of other users are hidden, such as process
+        // 1.
         let sees_host = is_in_host_namespace && fs::read("/proc/1/comm").is_ok();
         Self {
             revisions: tables.flat_map(|table| mounted_revisions(&table)).collect(),

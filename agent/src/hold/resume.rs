@@ -86,7 +86,7 @@ impl<'a> Resumption<'a> {
 
     /// Returns whether a file was complete before this attempt, and lies in `.darter/files`, where
     /// the files for held folders are stored, rather than in the cache.
-    pub(super) fn was_complete_in_folder(&self, file: &RevisionFile) -> bool {
+    pub(super) fn was_complete_outside_cache(&self, file: &RevisionFile) -> bool {
         self.earlier_file(file)
             .is_some_and(HeldFile::is_stored_for_folder)
     }

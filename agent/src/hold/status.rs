@@ -59,7 +59,7 @@ pub struct HoldStatus {
     pub(super) labels: NodeLabels,
     /// The state of each entry whose label selector matches this node, by the entry's name.
     states: Mutex<BTreeMap<String, EntryState>>,
-    space: Mutex<FolderSpace>,
+    space_used_by_folders: Mutex<FolderSpace>,
 }
 
 /// What this node has of an entry that selects it.
@@ -190,7 +190,7 @@ impl HoldStatus {
             rejection: Mutex::default(),
             labels: NodeLabels::new(config, pod_node),
             states: Mutex::default(),
-            space: Mutex::default(),
+            space_used_by_folders: Mutex::default(),
         }
     }
 
@@ -305,19 +305,19 @@ impl HoldStatus {
 
     /// Returns the disk space that this node's held folders took when old revisions were last
     /// checked for deletion.
-    pub(crate) fn space(&self) -> FolderSpace {
-        lock(&self.space).clone()
+    pub(crate) fn space_used_by_folders(&self) -> FolderSpace {
+        lock(&self.space_used_by_folders).clone()
     }
 
     /// Sets the disk space that this node's held folders take, and returns the earlier value.
     pub(super) fn replace_space(&self, space: FolderSpace) -> FolderSpace {
-        std::mem::replace(&mut lock(&self.space), space)
+        std::mem::replace(&mut lock(&self.space_used_by_folders), space)
     }
 
     /// Sets the gauges of the entries and their held folders.
     pub fn update_gauges(&self, metrics: &Metrics) {
         let to_gauge_value = |bytes| i64::try_from(bytes).unwrap_or(i64::MAX);
-        let space = self.space();
+        let space = self.space_used_by_folders();
         metrics.hold_folder_bytes.set(to_gauge_value(space.bytes));
         metrics
             .hold_old_revision_bytes

@@ -65,7 +65,7 @@ pub(super) async fn keep_scrubbing(context: &HoldContext, interval: Option<Durat
         return std::future::pending().await;
     };
     // The rate equals that of the cache's own scrub, but the two limits are independent.
-    let limit = RateLimit::with_shared_rate(Arc::new(AtomicU64::new(SCRUB_BYTES_PER_SECOND)));
+    let limit = RateLimit::with_adjustable_rate(Arc::new(AtomicU64::new(SCRUB_BYTES_PER_SECOND)));
     loop {
         sleep(interval).await;
         if let Err(error) = scrub(context, &limit).await {
@@ -101,7 +101,7 @@ async fn scrub(context: &HoldContext, limit: &RateLimit) -> Result<(), DiskError
         let discard = context.run_disk_work(move |disk| {
             // The file may have been deleted or written anew while it was read. So `is_intact`
             // hashes it once more.
-            if !disk.is_complete(&key) || disk.is_intact(&key) {
+            if !disk.is_complete_and_undamaged(&key) || disk.is_intact(&key) {
                 return Ok(());
             }
             for file in &files {

@@ -136,7 +136,7 @@ impl PreheatClient {
     /// for the repository that `url` belongs to. Returns `None` if the cluster does not save that
     /// repository's documents.
     pub(super) fn hub_documents(&self, url: Uri) -> Option<HubDocuments> {
-        self.proxy.hub_document_names(url, self.headers.clone())
+        self.proxy.hub_documents(url, self.headers.clone())
     }
 
     /// Sends a HEAD for a file of the hub, and returns the response whatever its status.
@@ -190,7 +190,7 @@ impl PreheatClient {
         progress: &PreheatProgress,
     ) -> Result<Vec<(TaskId, u64)>, FetchError> {
         let known_lengths = urls_and_lengths.iter().filter_map(|(_, length)| *length);
-        self.add_to_total(known_lengths.fold(0, u64::saturating_add), progress)?;
+        self.add_to_total_within_limit(known_lengths.fold(0, u64::saturating_add), progress)?;
         let download = |(url, length)| async move { self.download(&url, length, progress).await };
         let tasks = stream::iter(urls_and_lengths)
             .map(download)
@@ -204,7 +204,7 @@ impl PreheatClient {
     }
 
     /// Adds `bytes` to the total to download, and fails if that exceeds `download_bytes_max`.
-    pub(crate) fn add_to_total(
+    pub(crate) fn add_to_total_within_limit(
         &self,
         bytes: u64,
         progress: &PreheatProgress,
@@ -265,7 +265,7 @@ impl PreheatClient {
             }
         };
         if let (None, Some(length)) = (listed_length, response_length) {
-            self.add_to_total(length, progress)?;
+            self.add_to_total_within_limit(length, progress)?;
         }
         let cached_task = task.filter(|task| self.cached_tasks.contains(task));
         if let Some((task, length)) = cached_task.zip(response_length) {

@@ -219,7 +219,7 @@ impl PreheatSource {
 /// member's limit on concurrent streams, and fill that member's queue of images to unpack. No
 /// preheat waits for its upstream while it holds one of these locks.
 #[derive(Default)]
-pub(crate) struct PreheatQueues {
+pub(crate) struct PreheatLocks {
     /// Held while other members are told to fetch the content.
     fetch: Mutex<()>,
     /// A node's lock is held while that node is told to unpack the image.
@@ -344,7 +344,7 @@ impl PreheatJob {
 
     /// Returns the digest that the image's tag has now, if its registry reports it. The job then
     /// fetches that digest, even if the tag moves. Returns `None` for a file or a model.
-    pub(crate) async fn resolve_and_lock_image_digest(
+    pub(crate) async fn resolve_and_use_image_digest(
         &mut self,
     ) -> Result<Option<Digest>, FetchError> {
         let PreheatSource::Image(url, _) = &mut self.source else {
@@ -364,7 +364,7 @@ impl PreheatJob {
     pub(crate) async fn run(
         mut self,
         context: &PreheatContext,
-        queues: &PreheatQueues,
+        queues: &PreheatLocks,
         progress: &PreheatProgress,
     ) -> Result<Vec<(TaskId, u64)>, FetchError> {
         // Only this node counts until `fetch_on_others` has selected the other nodes.
@@ -473,7 +473,7 @@ impl PreheatJob {
         let reports = context.reports.as_deref();
         // A member that is restarting would otherwise be left out of the selection.
         if let Some(reports) = reports {
-            reports.wait_for_successors().await;
+            reports.roster_after_restarts().await;
         }
         let mut members = commander.select_peers(nodes, smallest_task).await;
         // This node counts too, here and in the error below.
@@ -495,7 +495,7 @@ impl PreheatJob {
         }
         // A member that restarts meanwhile is replaced in `members` by its successor.
         let fetch_outcome =
-            members::command_to_fetch(commander, reports, &mut members, &tasks, on_done).await;
+            members::tell_to_fetch(commander, reports, &mut members, &tasks, on_done).await;
         if let Some(name) = &name {
             images.share_facts(name, members.clone()).await;
         }

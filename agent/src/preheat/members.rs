@@ -18,7 +18,7 @@ const REPEATS_MAX: usize = 8;
 /// Commands `members` to fetch `tasks`, each given with its length in bytes. A member that restarts
 /// meanwhile is replaced in `members` by its successor. `on_done` is called for each member that
 /// has fetched all tasks.
-pub(super) async fn command_to_fetch(
+pub(super) async fn tell_to_fetch(
     commander: &Commander,
     member_reports: Option<&MemberReports>,
     members: &mut [Member],
@@ -72,7 +72,7 @@ pub(super) async fn keep(
         return images.keep(name, copies).await;
     };
     for _ in 0..REPEATS_MAX {
-        let members_before = restarts.wait_for_successors().await;
+        let members_before = restarts.roster_after_restarts().await;
         let Err(error) = images.keep(name, copies).await else {
             return Ok(());
         };
@@ -84,7 +84,7 @@ pub(super) async fn keep(
                 .filter(|member| silent.contains(&member.peer_address));
             wait_for_successors_of(member_reports, silent.copied().collect()).await;
         }
-        let members_after = restarts.wait_for_successors().await;
+        let members_after = restarts.roster_after_restarts().await;
         let has_newcomer = members_after
             .other_members
             .keys()

@@ -272,7 +272,7 @@ impl<'a> HubModel<'a> {
         progress: &PreheatProgress,
     ) -> Result<Option<(TaskId, u64)>, FetchError> {
         let client = self.api.client;
-        if !file.size.is_some_and(HubDocuments::is_small_file) {
+        if !file.size.is_some_and(HubDocuments::is_too_short_for_swarm) {
             let cached = client.download(&file.url, file.size, progress).await?;
             let (task, length) = cached.unzip();
             // There is no task if the response was too short for the swarm, or had no length. The
@@ -285,7 +285,7 @@ impl<'a> HubModel<'a> {
         let mut body = client.open_file(&file.url, file.size).await?;
         let mut bytes = Vec::new();
         // The first condition bounds the memory if the hub sends more bytes than it has listed.
-        while HubDocuments::is_small_file(bytes.len() as u64)
+        while HubDocuments::is_too_short_for_swarm(bytes.len() as u64)
             && let Some(chunk) = body.next_chunk(&progress.received_bytes).await?
         {
             bytes.extend_from_slice(&chunk);
@@ -321,7 +321,7 @@ impl<'a> HubModel<'a> {
         // This fails if the total exceeds the `PreheatClient`'s limit on the bytes to download.
         self.api
             .client
-            .add_to_total(revision.total_known_bytes(), progress)?;
+            .add_to_total_within_limit(revision.total_known_bytes(), progress)?;
         // Requesting the hub's list of branches and tags (its refs) makes the proxy save the list
         // for outages. The proxy then also records the newest commit of `main`, and resolves `main`
         // to that commit in an outage. So only a preheat of `main` requests the list. After a

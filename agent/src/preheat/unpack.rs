@@ -11,7 +11,7 @@ use darter_common::lock::lock;
 use darter_common::registry::{Resource, sibling_url};
 use darter_exchange::gossip::Member;
 use darter_exchange::member_names::MemberNames;
-use darter_exchange::members::ask_many;
+use darter_exchange::members::ask_concurrently;
 use darter_exchange::reports::MemberReports;
 use darter_images::{ImageName, Images, PlanError, UnpackPlan, UnpackState};
 use darter_tracker::{NodeId, TaskId};
@@ -142,7 +142,7 @@ pub(super) async fn run(
         }
         set_state(UnpackState::OtherPlatform);
     };
-    let unpacks = ask_many(nodes.into_iter().enumerate().map(unpack));
+    let unpacks = ask_concurrently(nodes.into_iter().enumerate().map(unpack));
     let _ = timeout_at(deadline, unpacks.collect::<()>()).await;
     let mut nodes = lock(&progress.unpack);
     for late in nodes.iter_mut().filter(|node| !node.state.has_ended()) {

@@ -309,7 +309,7 @@ impl TestMember {
         piece: u32,
         ticket: u64,
     ) -> (PieceReply, PeerStream) {
-        let mut stream = self.transport.open_bulk(peer).await.unwrap();
+        let mut stream = self.transport.open_for_piece(peer).await.unwrap();
         stream
             .send_last(&OpeningFrame::Piece {
                 task,
@@ -344,7 +344,7 @@ impl TestMember {
                 assert_eq!(shortcuts.0, None, "earlier releases reject them");
                 Some((proof, stream.receive_bytes(length as usize).await.unwrap()))
             }
-            (PieceReply::NotHeld, _) => None,
+            (PieceReply::NotCached, _) => None,
             (other, _) => panic!("{other:?}"),
         }
     }
@@ -371,7 +371,7 @@ pub(crate) async fn ticket(line: &mut PeerStream) -> Option<u64> {
         match hear(line).await {
             Some(TurnReply::Turn { ticket, .. }) => return Some(ticket),
             Some(TurnReply::Queued) => {}
-            Some(TurnReply::NotHeld) => return None,
+            Some(TurnReply::NotCached) => return None,
             other => panic!("{other:?}"),
         }
     }

@@ -92,7 +92,7 @@ async fn a_batch_ends_at_its_limit_or_with_the_blob() {
         let ticket = ticket(&mut line).await.unwrap();
         let pieces = PieceRange { first, count };
         let asks = count == 3;
-        let mut stream = member.transport.open_bulk(agent).await.unwrap();
+        let mut stream = member.transport.open_for_piece(agent).await.unwrap();
         stream
             .send_last(&OpeningFrame::Batch {
                 task,
@@ -145,7 +145,7 @@ async fn one_signature_covers_a_batch_and_travels_on_with_it() {
             ticket: ticket(&mut line).await.unwrap(),
             midstates: Added(Some(true)),
         };
-        let mut stream = member.transport.open_bulk(agent).await.unwrap();
+        let mut stream = member.transport.open_for_piece(agent).await.unwrap();
         stream.send_last(&open).await.unwrap();
         let mut claims = Vec::new();
         let mut vouchers = Vec::new();

@@ -575,7 +575,7 @@ impl Eavesdropper {
                         }
                         OpeningFrame::RequestTurn { .. }
                         | OpeningFrame::Piece { .. }
-                        | OpeningFrame::Batch { .. } => stream.send(&TurnReply::NotHeld).await?,
+                        | OpeningFrame::Batch { .. } => stream.send(&TurnReply::NotCached).await?,
                         OpeningFrame::Search { .. }
                         | OpeningFrame::RequestNodeReport
                         | OpeningFrame::Note(..)

@@ -196,7 +196,7 @@ impl Stage {
             agent_count: plan.agents,
             program: program(),
             registry: upstream,
-            overrides,
+            config_overrides: overrides,
         };
         let cluster = LocalCluster::prepare(&options, &subnet).unwrap();
         let mut stage = Self {

@@ -301,6 +301,6 @@ async fn a_registry_is_connected_once_its_runtime_has_sent_a_request() {
         std::fs::read_to_string(&file).unwrap() == "[]"
     })
     .await;
-    darter_runtimes::forget_problems(&stage.agent(0).cache_dir()).unwrap();
+    darter_runtimes::remove_saved_problems(&stage.agent(0).cache_dir()).unwrap();
     assert!(line(&stage, "clients").await.contains("not connected yet"));
 }

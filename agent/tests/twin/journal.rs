@@ -4,7 +4,7 @@ use std::fmt::Write as _;
 use std::io;
 use std::sync::{Arc, Mutex, Once};
 
-use darter_common::sizes::THRESHOLD_LOG_TARGET;
+use darter_common::sizes::LIMIT_REACHED_LOG_TARGET;
 use tokio::time::Instant;
 use tracing::subscriber::DefaultGuard;
 use tracing_subscriber::EnvFilter;
@@ -37,7 +37,7 @@ impl Journal {
         let filter = std::env::var("DARTER_LOG").unwrap_or_else(|_| "warn,darter=info".to_owned());
         let subscriber = tracing_subscriber::fmt()
             .with_env_filter(EnvFilter::new(format!(
-                "{filter},{THRESHOLD_LOG_TARGET}=debug"
+                "{filter},{LIMIT_REACHED_LOG_TARGET}=debug"
             )))
             .with_writer(move || journal.clone())
             .with_ansi(false)

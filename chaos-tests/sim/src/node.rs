@@ -335,7 +335,9 @@ impl SimWorld {
         self.peer_traffic.peer_bytes += bytes;
         self.peer_traffic.peer_pieces += u64::from(pieces.count);
         if self.cores[node as usize].awaits_batch_starting_at(peer, &task, pieces.first) {
-            self.with(node, |core, _| core.handle_pieces(peer, &task, pieces, now));
+            self.with(node, |core, _| {
+                core.handle_stored_pieces(peer, &task, pieces, now)
+            });
         } else {
             self.peer_traffic.wasted_bytes += bytes;
         }

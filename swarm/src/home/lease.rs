@@ -113,7 +113,11 @@ impl Leases {
 
     /// Whether a member outside `excluded` is fetching `piece`.
     #[must_use]
-    pub fn is_leased_excluding(&self, piece: PieceIndex, excluded: &BTreeSet<NodeId>) -> bool {
+    pub fn is_leased_to_anyone_except(
+        &self,
+        piece: PieceIndex,
+        excluded: &BTreeSet<NodeId>,
+    ) -> bool {
         self.active
             .values()
             .any(|lease| lease.outstanding.contains(piece) && !excluded.contains(&lease.fetcher))

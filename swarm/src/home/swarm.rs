@@ -68,7 +68,7 @@ pub struct Swarm {
     /// Average time from a piece's fetch until a second member has the piece.
     spread_time: Duration,
     /// The number of pieces removed from holders' bitmaps because a peer could not get them.
-    delisted_pieces: u32,
+    delisted_piece_count: u32,
     leases: Leases,
     introductions: Introductions,
     zones: Zones,
@@ -93,7 +93,7 @@ struct MemberState {
     zone: Zone,
     /// When the home last named a holder in another zone to this member, because the member's own
     /// zone is slow.
-    zone_escaped_at: Option<Instant>,
+    sent_to_other_zone_at: Option<Instant>,
     /// Whether the member has been told that another zone pulls the task.
     knows_of_other_zones: bool,
     /// Whether the member's last PullPiece asked for only some pieces (`Mark::Only`), or said that
@@ -141,7 +141,7 @@ impl Swarm {
             holder_counts: Vec::new(),
             fetched_at: Vec::new(),
             spread_time: Duration::ZERO,
-            delisted_pieces: 0,
+            delisted_piece_count: 0,
             leases: Leases::new(tuning),
             introductions: Introductions::default(),
             zones: Zones::default(),
@@ -295,7 +295,9 @@ impl Swarm {
             let is_unclaimed = |piece: &PieceIndex| {
                 piece.0 < piece_count
                     && self.holder_counts[piece.0 as usize] == 0
-                    && !self.leases.is_leased_excluding(*piece, &BTreeSet::new())
+                    && !self
+                        .leases
+                        .is_leased_to_anyone_except(*piece, &BTreeSet::new())
             };
             let count = run.iter().take_while(is_unclaimed).count() as u32;
             if count > 0 {
@@ -550,7 +552,7 @@ impl Swarm {
 
     /// Whether `node` holds some pieces, but not all.
     #[must_use]
-    pub fn is_partial_at(&self, node: NodeId) -> bool {
+    pub fn has_only_some_pieces(&self, node: NodeId) -> bool {
         let have = self
             .members
             .get(&node)
@@ -560,7 +562,7 @@ impl Swarm {
 
     /// Whether `node` holds every piece.
     #[must_use]
-    pub fn is_complete_at(&self, node: NodeId) -> bool {
+    pub fn has_every_piece(&self, node: NodeId) -> bool {
         self.members
             .get(&node)
             .is_some_and(MemberState::is_complete)
@@ -569,7 +571,7 @@ impl Swarm {
     /// Whether `node` can get every piece that it lacks from a member that is not banned, and about
     /// which `node` has no recent complaint.
     #[must_use]
-    pub fn has_all_pieces_for(&self, node: NodeId, now: Instant) -> bool {
+    pub fn can_supply_all_pieces_to(&self, node: NodeId, now: Instant) -> bool {
         let hidden_members = self.members_hidden_from(node, now);
         let mut pieces = (0..self.holder_counts.len() as u32).map(PieceIndex);
         self.geometry.is_some()
@@ -689,7 +691,9 @@ impl Swarm {
             .have
             .get_or_insert_with(|| Bitmap::new(self.holder_counts.len() as u32));
         if have.insert(piece) {
-            let is_leased = self.leases.is_leased_excluding(piece, &BTreeSet::new());
+            let is_leased = self
+                .leases
+                .is_leased_to_anyone_except(piece, &BTreeSet::new());
             // If the first holder of a piece has no lease for it, the piece was in that holder's
             // cache, so the time of any earlier fetch is forgotten.
             if is_leased || self.holder_counts[piece.0 as usize] == 0 {
@@ -730,7 +734,7 @@ impl Swarm {
     /// `PIECES_SERVED_AHEAD_MAX` other pieces first, each of which takes about `spread_time`. That
     /// number is halved, because a piece with one holder spreads sooner than others: with each turn
     /// that the fetcher gives a peer, it suggests a piece that no neighbour has.
-    pub(super) fn withhold_timeout(&self) -> Duration {
+    pub(super) fn pass_on_timeout(&self) -> Duration {
         self.tuning
             .withhold_timeout_min
             .max(self.spread_time * (PIECES_SERVED_AHEAD_MAX / 2))

@@ -37,7 +37,7 @@ impl Swarm {
         // counts from its first call that lists the piece as lacking, at `overdue_since`. A piece
         // normally becomes urgent only after a reader has waited `times::SILENCE` for it, so that
         // time is added to the wait.
-        let timeout = self.withhold_timeout();
+        let timeout = self.pass_on_timeout();
         let has_waited = self.had_registered_by(requester, fetched_at)
             || now + times::SILENCE >= overdue_since + timeout;
         if !has_waited || now < fetched_at + timeout {

@@ -60,7 +60,7 @@ pub(super) fn config() -> Config {
         // Partitions never heal without this, because neither side would learn that the other
         // considers it dead. With this setting, foca would also tell a suspected member that it is
         // dead after the member has refuted the suspicion, and so make it rejoin needlessly.
-        // `Membership::is_refuted` prevents that.
+        // `Membership::is_suspicion_refuted` prevents that.
         notify_down_members: true,
         // Instead of periodic announcements, two members compare their lists of members (see the
         // module `compare`). That finds the actual differences, whereas the reply to an

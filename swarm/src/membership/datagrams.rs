@@ -13,7 +13,7 @@ use rand::rngs::StdRng;
 
 use super::MembershipError;
 use super::fallback::{GossipTcpFallback, Transport};
-use super::seal::{OpenOutcome, Opener, Sealer};
+use super::seal::{Opener, Sealer, UnsealOutcome};
 use crate::identity::ClusterKeys;
 
 /// Limit on the datagrams in each send queue. Further ones are dropped, as the network might do.
@@ -60,7 +60,7 @@ impl Datagrams {
         datagram: &[u8],
         now: Instant,
         rng: &mut StdRng,
-    ) -> OpenOutcome {
+    ) -> UnsealOutcome {
         self.opener.handle(now, datagram, &mut self.sealer, rng)
     }
 

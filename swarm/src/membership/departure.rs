@@ -27,13 +27,13 @@ impl Departure {
         self.remaining_count.is_some()
     }
 
-    pub(super) fn next_announcement_at(&self) -> Option<Instant> {
+    pub(super) fn next_leave_message_at(&self) -> Option<Instant> {
         self.next_due_at
     }
 
     /// Returns whether an announcement is due, which the caller must then send, and schedules the
     /// next one.
-    pub(super) fn take_due_announcement(&mut self, now: Instant) -> bool {
+    pub(super) fn take_due_leave_message(&mut self, now: Instant) -> bool {
         if self.next_due_at.is_none_or(|due_at| now < due_at) {
             return false;
         }

@@ -23,7 +23,7 @@ impl Membership {
     /// `MEMBERS_MAX` changes of membership are still waiting to be gossiped. Eviction does not
     /// shorten that backlog, and each newcomer adds to it, so the backlog could otherwise grow
     /// without limit.
-    pub(super) fn is_full_after_evicting(&mut self, now: Instant) -> bool {
+    pub(super) fn evict_dead_and_check_full(&mut self, now: Instant) -> bool {
         while self.foca.iter_membership_state().len() >= MEMBERS_MAX {
             let can_evict = self.foca.updates_backlog() < MEMBERS_MAX;
             let is_evictable =
@@ -76,7 +76,7 @@ impl Membership {
             .decode_header(&mut rest)
             .map_err(|_| DropReason::Malformed)?;
         if !self.knows_address_of(&header.src) {
-            return Err(DropReason::Full);
+            return Err(DropReason::LimitReached);
         }
         paths::retain_members(message, |member| self.knows_address_of(member))
     }

@@ -12,7 +12,7 @@ use super::fallback::Transport;
 use super::identity::SwimIdentity;
 use super::limits::MESSAGE_BYTES_MAX;
 use super::paths::{self, AddressFamilies};
-use super::seal::{DropReason, OpenOutcome};
+use super::seal::{DropReason, UnsealOutcome};
 use super::{COMPARISON_PROTOCOL_BYTE, Membership, SWIM_PROTOCOL_BYTE};
 
 /// Besides changes of membership, foca gossips darter's own *events*, such as the announcement that
@@ -61,7 +61,7 @@ impl Membership {
         now: Instant,
     ) -> Result<(), DropReason> {
         match self.datagrams.unseal(datagram, now, &mut self.rng) {
-            OpenOutcome::Deliver(plaintexts) => {
+            UnsealOutcome::Deliver(plaintexts) => {
                 // Gossip falls back from UDP to TCP. `fallback` remembers the transport of each
                 // arrival, so that replies use the same one.
                 self.datagrams.fallback.record_arrival(from, transport);
@@ -71,12 +71,12 @@ impl Membership {
                 }
                 result
             }
-            OpenOutcome::Reply(reply) => {
+            UnsealOutcome::SendBack(reply) => {
                 self.datagrams.queue_sealed(transport, from, reply);
                 Ok(())
             }
-            OpenOutcome::QueuedUntilSenderProven => Ok(()),
-            OpenOutcome::Drop(reason) => Err(reason),
+            UnsealOutcome::QueuedUntilSenderProven => Ok(()),
+            UnsealOutcome::Drop(reason) => Err(reason),
         }
     }
 
@@ -88,7 +88,7 @@ impl Membership {
     ) -> Result<(), DropReason> {
         // At the member limit, foca must not see newcomers, since it would add them.
         let handled = match plaintext.split_first() {
-            Some((&SWIM_PROTOCOL_BYTE, message)) if self.is_full_after_evicting(now) => {
+            Some((&SWIM_PROTOCOL_BYTE, message)) if self.evict_dead_and_check_full(now) => {
                 let message = self.without_newcomers(message)?;
                 self.handle_swim(from, &message, now)
             }
@@ -131,7 +131,7 @@ impl Membership {
         // This member may know another member with a higher epoch at the sender's address. foca may
         // then tell the sender that it is considered dead, which makes the sender rejoin with a new
         // epoch. The sender must first learn the epoch that it has to exceed.
-        self.send_epoch(from, &header.src);
+        self.send_epoch_to_exceed(from, &header.src);
         // An `Announce`, which is foca's request to join, may need its destination corrected. It
         // consists only of a header, so a message with further bytes is not an `Announce`.
         let readdressed = if after_header.is_empty() {
@@ -145,7 +145,7 @@ impl Membership {
         );
         let is_accepted = result.is_ok();
         self.drain_foca_output(now, result);
-        self.plan_rejoin_if_address_claimed(now);
+        self.plan_rejoin_if_own_address_claimed(now);
         is_accepted.then_some(())
     }
 
@@ -175,7 +175,7 @@ impl Membership {
             Comparison::Members(list) => {
                 let mut members = compare::decode_member_list(&list)?;
                 members.retain(|member| self.paths.can_reach(foca::Identity::addr(member.id())));
-                if self.is_full_after_evicting(now) {
+                if self.evict_dead_and_check_full(now) {
                     members.retain(|member| self.knows_address_of(member.id()));
                 }
                 let should_gossip = false;
@@ -183,7 +183,7 @@ impl Membership {
                     self.foca
                         .apply_many(members.into_iter(), should_gossip, &mut self.foca_output);
                 self.drain_foca_output(now, result);
-                self.plan_rejoin_if_address_claimed(now);
+                self.plan_rejoin_if_own_address_claimed(now);
             }
         }
         Some(())
@@ -225,7 +225,7 @@ impl Membership {
     /// member's entry, so that `sender` learns which epoch to exceed. Until then, foca 2.0 takes
     /// `sender` for an earlier process, and does not accept it as a member. But epochs come from
     /// the clock, so `sender` may in fact be the later process, on a node whose clock was set back.
-    fn send_epoch(&mut self, to: SocketAddr, sender: &SwimIdentity) {
+    fn send_epoch_to_exceed(&mut self, to: SocketAddr, sender: &SwimIdentity) {
         let at_address = |known: &&foca::Member<SwimIdentity>| {
             foca::Identity::addr(known.id()) == foca::Identity::addr(sender)
         };

@@ -86,7 +86,7 @@ pub enum DropReason {
         "the queue for this unverified sender is full, the cluster has too many members, or this \
          node cannot encrypt a reply"
     )]
-    Full,
+    LimitReached,
 }
 
 /// A failure to seal. No state has changed.
@@ -102,12 +102,12 @@ pub enum SealError {
 
 /// The result of handling a received datagram.
 #[derive(Debug, PartialEq, Eq)]
-pub enum OpenOutcome {
+pub enum UnsealOutcome {
     /// Plaintexts from a proven sender, oldest first. May be empty if the datagram was the answer
     /// to a challenge.
     Deliver(Vec<Vec<u8>>),
     /// Send this datagram back to the source address.
-    Reply(Vec<u8>),
+    SendBack(Vec<u8>),
     /// The datagram is delivered once its sender answers the pending challenge.
     QueuedUntilSenderProven,
     /// The datagram was dropped.
@@ -290,27 +290,27 @@ impl Opener {
         datagram: &[u8],
         sealer: &mut Sealer,
         rng: &mut impl RngExt,
-    ) -> OpenOutcome {
+    ) -> UnsealOutcome {
         let Some((header, sealed)) = DatagramHeader::parse(datagram) else {
-            return OpenOutcome::Drop(DropReason::Malformed);
+            return UnsealOutcome::Drop(DropReason::Malformed);
         };
         // This node's own datagram has been reflected back to it.
         if header.sender == sealer.sender {
-            return OpenOutcome::Drop(DropReason::Replayed);
+            return UnsealOutcome::Drop(DropReason::Replayed);
         }
         if let Some(known) = self.proven.get_mut(&header.sender) {
             if !known.window.is_fresh(header.counter) {
-                return OpenOutcome::Drop(DropReason::Replayed);
+                return UnsealOutcome::Drop(DropReason::Replayed);
             }
             let Some(plaintext) = header.open(&known.key, sealed) else {
-                return OpenOutcome::Drop(DropReason::Forged);
+                return UnsealOutcome::Drop(DropReason::Forged);
             };
             known.window.accept_if_fresh(header.counter);
             return match header.kind {
-                DatagramKind::Data => OpenOutcome::Deliver(vec![plaintext]),
+                DatagramKind::Data => UnsealOutcome::Deliver(vec![plaintext]),
                 DatagramKind::Challenge => answer(&plaintext, sealer),
                 // A second answer, because the challenge was sent twice.
-                DatagramKind::Answer => OpenOutcome::Deliver(Vec::new()),
+                DatagramKind::Answer => UnsealOutcome::Deliver(Vec::new()),
             };
         }
         self.handle_unproven(now, &header, sealed, sealer, rng)
@@ -323,20 +323,20 @@ impl Opener {
         sealed: &[u8],
         sealer: &mut Sealer,
         rng: &mut impl RngExt,
-    ) -> OpenOutcome {
+    ) -> UnsealOutcome {
         // `new_key` is the key of a salt that is not being challenged yet.
         let (plaintext, new_key) = match self.pending.peek(&header.sender) {
             Some(pending) => (header.open(&pending.key, sealed), None),
             None => {
                 let SenderKeyId { key_id, salt } = header.sender;
                 let Some(key) = self.keys.datagram_key(key_id, &salt) else {
-                    return OpenOutcome::Drop(DropReason::OtherCluster(key_id));
+                    return UnsealOutcome::Drop(DropReason::OtherCluster(key_id));
                 };
                 (header.open(&key, sealed), Some(key))
             }
         };
         let Some(plaintext) = plaintext else {
-            return OpenOutcome::Drop(DropReason::Forged);
+            return UnsealOutcome::Drop(DropReason::Forged);
         };
         match header.kind {
             DatagramKind::Data => {
@@ -357,7 +357,7 @@ impl Opener {
         new_key: Option<LessSafeKey>,
         sealer: &mut Sealer,
         rng: &mut impl RngExt,
-    ) -> OpenOutcome {
+    ) -> UnsealOutcome {
         let sender = header.sender;
         let is_expired = |pending: &PendingSender| {
             now.duration_since(pending.first_challenged_at) >= PENDING_TIMEOUT
@@ -386,14 +386,14 @@ impl Opener {
             return challenge(&sender, &nonce, sealer);
         }
         let Some(pending) = self.pending.get_mut(&sender) else {
-            return OpenOutcome::Drop(DropReason::Full);
+            return UnsealOutcome::Drop(DropReason::LimitReached);
         };
         if pending
             .queued
             .iter()
             .any(|(counter, _)| *counter == header.counter)
         {
-            return OpenOutcome::Drop(DropReason::Replayed);
+            return UnsealOutcome::Drop(DropReason::Replayed);
         }
         let is_queue_full = pending.queued.len() >= QUEUED_PER_SALT_MAX;
         if !is_queue_full {
@@ -405,9 +405,9 @@ impl Opener {
             return challenge(&sender, &nonce, sealer);
         }
         if is_queue_full {
-            OpenOutcome::Drop(DropReason::Full)
+            UnsealOutcome::Drop(DropReason::LimitReached)
         } else {
-            OpenOutcome::QueuedUntilSenderProven
+            UnsealOutcome::QueuedUntilSenderProven
         }
     }
 
@@ -419,19 +419,19 @@ impl Opener {
         now: Instant,
         header: &DatagramHeader,
         plaintext: &[u8],
-    ) -> OpenOutcome {
+    ) -> UnsealOutcome {
         let is_valid_answer = self.pending.peek(&header.sender).is_some_and(|pending| {
             pending.nonce.as_slice() == plaintext
                 && now.duration_since(pending.first_challenged_at) < PENDING_TIMEOUT
         });
         if !is_valid_answer {
-            return OpenOutcome::Drop(DropReason::Replayed);
+            return UnsealOutcome::Drop(DropReason::Replayed);
         }
         let Some(PendingSender {
             key, mut queued, ..
         }) = self.pending.remove(&header.sender)
         else {
-            return OpenOutcome::Drop(DropReason::Replayed);
+            return UnsealOutcome::Drop(DropReason::Replayed);
         };
         let mut window = ReplayWindow::starting_at(header.counter);
         queued.sort_by_key(|(counter, _)| *counter);
@@ -441,7 +441,7 @@ impl Opener {
         window.refuse_earlier_counters();
         self.proven
             .insert(header.sender, ProvenSender { key, window });
-        OpenOutcome::Deliver(queued.into_iter().map(|(_, plaintext)| plaintext).collect())
+        UnsealOutcome::Deliver(queued.into_iter().map(|(_, plaintext)| plaintext).collect())
     }
 }
 
@@ -451,27 +451,30 @@ fn challenge(
     sender: &SenderKeyId,
     nonce: &[u8; CHALLENGE_NONCE_BYTES],
     sealer: &mut Sealer,
-) -> OpenOutcome {
+) -> UnsealOutcome {
     let body = [nonce.as_slice(), &sender.key_id.0, &sender.salt].concat();
     reply(sealer.seal_as(DatagramKind::Challenge, &body))
 }
 
 /// Answers a challenge. The answer is never larger than the challenge, so it cannot be used for
 /// amplification.
-fn answer(challenge: &[u8], sealer: &mut Sealer) -> OpenOutcome {
+fn answer(challenge: &[u8], sealer: &mut Sealer) -> UnsealOutcome {
     let Some((nonce, rest)) = challenge.split_first_chunk::<CHALLENGE_NONCE_BYTES>() else {
-        return OpenOutcome::Drop(DropReason::Malformed);
+        return UnsealOutcome::Drop(DropReason::Malformed);
     };
     if rest != [sealer.sender.key_id.0.as_slice(), &sealer.sender.salt].concat() {
-        return OpenOutcome::Drop(DropReason::Replayed);
+        return UnsealOutcome::Drop(DropReason::Replayed);
     }
     reply(sealer.seal_as(DatagramKind::Answer, nonce))
 }
 
-fn reply(sealed: Result<Vec<u8>, SealError>) -> OpenOutcome {
+fn reply(sealed: Result<Vec<u8>, SealError>) -> UnsealOutcome {
     // A challenge and an answer always fit into a datagram, so sealing fails only with an exhausted
     // key. No reply is possible then.
-    sealed.map_or(OpenOutcome::Drop(DropReason::Full), OpenOutcome::Reply)
+    sealed.map_or(
+        UnsealOutcome::Drop(DropReason::LimitReached),
+        UnsealOutcome::SendBack,
+    )
 }
 
 #[cfg(test)]

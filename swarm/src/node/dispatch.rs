@@ -91,7 +91,9 @@ impl Node {
             NodeMessage::Turn(ticket, suggested_piece) => {
                 self.handle_turn(from, &task, ticket, suggested_piece, now);
             }
-            NodeMessage::NoTurn(refusal) => self.handle_no_turn(from, &task, refusal, view, now),
+            NodeMessage::NoTurn(refusal) => {
+                self.handle_turn_request_failed(from, &task, refusal, view, now)
+            }
             NodeMessage::WithdrawTurnRequest => {
                 self.end_turns(|turn| is_matching_turn(turn, None), view, now);
             }

@@ -168,7 +168,7 @@ impl Node {
 
     /// Handles a request for a turn that the neighbour has refused, or that has failed. `refusal`
     /// is `None` if the neighbour is not to blame, for example because it is busy.
-    pub fn handle_no_turn(
+    pub fn handle_turn_request_failed(
         &mut self,
         from: NodeId,
         task: &TaskId,
@@ -195,7 +195,13 @@ impl Node {
     }
 
     /// Handles a batch from a peer, after it has been stored.
-    pub fn handle_pieces(&mut self, from: NodeId, task: &TaskId, pieces: PieceRange, now: Instant) {
+    pub fn handle_stored_pieces(
+        &mut self,
+        from: NodeId,
+        task: &TaskId,
+        pieces: PieceRange,
+        now: Instant,
+    ) {
         self.handle_throttled_pieces(from, task, pieces, now);
         self.handle_throttle_over(from, task, pieces.first, now);
     }
@@ -222,7 +228,7 @@ impl Node {
         // the peer works, and that they may merely be queued behind this pull.
         self.senders_since_pulse.insert((from, *task));
         self.with_pull(pull_index, now, |pull| {
-            pull.downloader.handle_pieces(from, pieces, now)
+            pull.downloader.handle_stored_pieces(from, pieces, now)
         });
     }
 

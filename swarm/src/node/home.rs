@@ -52,7 +52,7 @@ impl Node {
         view: &dyn NodeView,
         now: Instant,
     ) -> Option<Reply> {
-        self.resume_pulses(now);
+        self.resume_frequent_pulses(now);
         // A ServiceDown says that the member leaves the task. Its delayed calls are answered first,
         // because a Register that ran afterwards would add the member again.
         if let Call::ServiceDown(request) = &call {
@@ -113,7 +113,7 @@ impl Node {
         // that the member has only partly downloaded.
         searches.invalidate_results_where(|task| {
             home.swarm(task)
-                .is_some_and(|swarm| swarm.is_partial_at(member))
+                .is_some_and(|swarm| swarm.has_only_some_pieces(member))
         });
         home.handle_member_down(member);
     }
@@ -130,7 +130,7 @@ impl Node {
         let HomeRole { home, searches, .. } = &mut self.home;
         let can_members_supply = || {
             home.swarm(&task)
-                .is_some_and(|swarm| swarm.has_all_pieces_for(from, now))
+                .is_some_and(|swarm| swarm.can_supply_all_pieces_to(from, now))
         };
         if view.member_count() < 2 || !searches.may_begin(&task, now) || can_members_supply() {
             return;
@@ -162,7 +162,7 @@ impl Node {
             Call::ServiceDown(request)
                 if home
                     .swarm(&request.task)
-                    .is_some_and(|swarm| swarm.is_partial_at(from)) =>
+                    .is_some_and(|swarm| swarm.has_only_some_pieces(from)) =>
             {
                 // The member has ended its pull with only some pieces. Only a new search tells
                 // whether it has kept them.
@@ -202,7 +202,7 @@ impl Node {
         let completed = maybe_completed_task.and_then(|task| {
             let swarm = home
                 .swarm(&task)
-                .filter(|swarm| swarm.is_complete_at(from))?;
+                .filter(|swarm| swarm.has_every_piece(from))?;
             Some(NodeOutput::MemberCompleted(task, swarm.geometry()?))
         });
         self.outputs.extend(completed);

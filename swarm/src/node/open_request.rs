@@ -8,7 +8,7 @@ use darter_tracker::{LeaseId, NodeId, TaskId};
 
 /// A request whose response has not arrived yet.
 #[derive(Debug)]
-pub(super) struct OpenRequest {
+pub(super) struct UnansweredRequest {
     pub(super) to: NodeId,
     pub(super) kind: RequestKind,
     pub(super) sent_at: Instant,

@@ -104,7 +104,7 @@ pub(super) struct ActivePull {
     pub(super) upstream_and_credentials: UpstreamKey,
     /// The number of this pull's runs that the other pulls were last told about. Pulls of one
     /// upstream share a limit on their runs.
-    pub(super) last_reported_run_count: usize,
+    pub(super) run_count_told_to_pulls: usize,
     /// Whether the pull has no homes because the node is isolated. Such a pull still accepts
     /// sessions.
     is_isolated: bool,
@@ -136,7 +136,7 @@ impl Node {
         if self.pull_index(&start.task).is_some() {
             return;
         }
-        self.resume_pulses(now);
+        self.resume_frequent_pulses(now);
         let is_isolated = !start.avoids_peers && self.reachability.isolation.is_isolated(now);
         let homes = if start.avoids_peers {
             Vec::new()
@@ -167,14 +167,14 @@ impl Node {
             packet_counts: PacketCounts::default(),
             upstream: start.upstream,
             upstream_and_credentials: start.upstream_and_credentials,
-            last_reported_run_count: 0,
+            run_count_told_to_pulls: 0,
             is_isolated,
             private_home: None,
         });
         if is_isolated {
             self.count_isolation_fallback(start.task);
         }
-        let mut changed_pulls = self.sync_run_counts_and_resume(now);
+        let mut changed_pulls = self.resume_pulls_within_run_limits(now);
         let new_pull_index = self.pulls.len() - 1;
         changed_pulls.push(new_pull_index);
         self.execute_pull_actions(changed_pulls, now);
@@ -239,7 +239,7 @@ impl Node {
             // `serving` says that the peer can still download the pieces that this node offered.
             self.send(peer, *task, NodeMessage::SessionEnded { serving: true });
         }
-        let resumed_pulls = self.sync_run_counts_and_resume(now);
+        let resumed_pulls = self.resume_pulls_within_run_limits(now);
         self.execute_pull_actions(resumed_pulls, now);
     }
 
@@ -419,8 +419,8 @@ impl Node {
                 self.download_slots.leave_queue(&task);
             }
             let run_count = active.pull.downloader.run_count_towards_limit();
-            let has_run_count_changed = active.last_reported_run_count != run_count;
-            active.last_reported_run_count = run_count;
+            let has_run_count_changed = active.run_count_told_to_pulls != run_count;
+            active.run_count_told_to_pulls = run_count;
             // Progress is gossiped in quarters of the task. Only `report_whole` gossips the last
             // quarter, once the digest has matched.
             let is_whole = false;
@@ -428,7 +428,7 @@ impl Node {
             self.gossip_progress(task, geometry, quarters);
             let have_run_limits_changed = self.record_upstream_sample(index, now);
             if have_run_limits_changed || has_run_count_changed {
-                resumed_pulls.extend(self.sync_run_counts_and_resume(now));
+                resumed_pulls.extend(self.resume_pulls_within_run_limits(now));
             }
         }
     }

@@ -8,7 +8,7 @@ use darter_tracker::{NodeId, TaskId, TrackerError};
 
 use super::Node;
 use super::message::{NodeMessage, NodeOutput, RequestNumber};
-use super::open_request::{OpenRequest, RequestKind};
+use super::open_request::{RequestKind, UnansweredRequest};
 use super::view::NodeView;
 use crate::times;
 use crate::wire::{Call, Reply};
@@ -38,7 +38,7 @@ impl Node {
 
     /// Handles the reply to a call.
     pub fn handle_reply(&mut self, number: RequestNumber, reply: Reply, now: Instant) {
-        let Some(OpenRequest { to, kind, .. }) = self.requests.remove(&number) else {
+        let Some(UnansweredRequest { to, kind, .. }) = self.requests.remove(&number) else {
             return;
         };
         // While members disagree about a task's home, the members that act as its home send each
@@ -73,7 +73,12 @@ impl Node {
     /// Handles a call from `track_call_outside_pull` whose reply is no longer awaited. If the call
     /// is at least [`times::SILENCE`] old and its home has sent no packet since, the home counts as
     /// failed, so that the next call does not wait for that home too.
-    pub fn handle_abandoned(&mut self, number: RequestNumber, view: &dyn NodeView, now: Instant) {
+    pub fn handle_abandoned_call(
+        &mut self,
+        number: RequestNumber,
+        view: &dyn NodeView,
+        now: Instant,
+    ) {
         if let Some(request) = self.requests.remove(&number)
             && now >= request.sent_at + times::SILENCE
             && view.packets_received_from(request.to) == request.packets_at_send
@@ -162,7 +167,7 @@ impl Node {
     ) -> RequestNumber {
         // Timeouts are checked at each *pulse*, a tick of the node's periodic timer. That timer
         // slows down while the node is idle, and must now run at its normal rate again.
-        self.resume_pulses(now);
+        self.resume_frequent_pulses(now);
         self.last_request_number.0 += 1;
         // A session offer gets more time, because the transport may find its connection to the peer
         // dead, and then has to dial again (see `Transport::open`).
@@ -170,7 +175,7 @@ impl Node {
             RequestKind::Session(_) => times::TIMEOUT,
             _ => times::GONE,
         };
-        let request = OpenRequest {
+        let request = UnansweredRequest {
             to,
             kind,
             sent_at: now,

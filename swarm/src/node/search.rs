@@ -29,7 +29,7 @@ pub enum SearchProgress {
     Holder(Holder),
     /// A member is verifying its container runtime's copy of the blob, which it can serve
     /// afterwards.
-    Verifying,
+    VerifyingRuntimeBlob,
     /// All members have answered, except those that failed to answer an earlier search.
     ResponsiveMembersAnswered,
     /// The search has ended. The node must be told this for every search.
@@ -149,7 +149,7 @@ impl Searches {
             SearchProgress::Holder(holder) => {
                 return (holder.geometry == search.geometry).then_some(holder);
             }
-            SearchProgress::Verifying => {
+            SearchProgress::VerifyingRuntimeBlob => {
                 search.verification_awaited_until =
                     search.started_at + verification_timeout(search.geometry.length());
             }

@@ -295,7 +295,9 @@ fn an_abandoned_call_counts_only_against_a_silent_home() {
             .node
             .track_call_outside_pull(member(1), &bench.view, bench.now);
         bench.wait(waited, alive);
-        bench.node.handle_abandoned(number, &bench.view, bench.now);
+        bench
+            .node
+            .handle_abandoned_call(number, &bench.view, bench.now);
         assert_eq!(bench.homes()[0], member(first));
     }
 }
@@ -390,7 +392,9 @@ fn a_member_of_an_earlier_release_is_asked_for_single_pieces() {
                 } => Some(pieces),
                 _ => None,
             });
-            bench.node.handle_pieces(peer, &id, taken.unwrap(), now);
+            bench
+                .node
+                .handle_stored_pieces(peer, &id, taken.unwrap(), now);
             taken.unwrap().count
         });
         assert_eq!(counts, expected);
@@ -422,7 +426,7 @@ fn a_peer_is_not_blamed_while_it_serves_another_pull() {
                 let pieces = crate::batch::single(piece);
                 bench
                     .node
-                    .handle_pieces(member(1), &task(1), pieces, bench.now);
+                    .handle_stored_pieces(member(1), &task(1), pieces, bench.now);
             }
             let waiting = &bench.node.pull_of(&task(2)).unwrap().downloader;
             is_dropped |= !waiting.is_offered(PieceIndex(0));

@@ -107,7 +107,7 @@ impl Node {
             return Err(None);
         };
         // An idle node resumes its *pulses*, which are its frequent checks for silent peers.
-        self.resume_pulses(now);
+        self.resume_frequent_pulses(now);
         let turn = UploadTurn {
             to: from,
             task,
@@ -363,7 +363,7 @@ impl Node {
         let running_pull = &mut self.pulls[index];
         running_pull
             .pieces_no_neighbour_has
-            .set(running_pull.pull.downloader.pieces_only_this_node_has());
+            .set_candidates(running_pull.pull.downloader.pieces_only_this_node_has());
         running_pull.pieces_no_neighbour_has.suggest()
     }
 }

@@ -73,12 +73,12 @@ impl Node {
     /// Tells each pull how many runs the other pulls of its controller have. A pull that has waited
     /// because of the limit on concurrent runs may then resume. Returns the indices of the pulls
     /// that resume. If the limit allows one more run, the oldest waiting pull gets it.
-    pub(super) fn sync_run_counts_and_resume(&mut self, now: Instant) -> Vec<usize> {
+    pub(super) fn resume_pulls_within_run_limits(&mut self, now: Instant) -> Vec<usize> {
         let mut run_counts_by_controller: BTreeMap<UpstreamKey, usize> = BTreeMap::new();
         for active in &self.pulls {
             *run_counts_by_controller
                 .entry(controller_key(&self.concurrency_controllers, active))
-                .or_default() += active.last_reported_run_count;
+                .or_default() += active.run_count_told_to_pulls;
         }
         let mut resumed = Vec::new();
         for (index, active) in self.pulls.iter_mut().enumerate() {
@@ -93,7 +93,7 @@ impl Node {
             active.pull.downloader.set_upstream_advice(advice);
             let total_run_count = run_counts_by_controller.entry(key).or_default();
             let downloader = &mut active.pull.downloader;
-            let others_run_count = *total_run_count - active.last_reported_run_count;
+            let others_run_count = *total_run_count - active.run_count_told_to_pulls;
             if downloader.handle_runs_of_other_pulls(others_run_count, runs_max, now) {
                 // Count the resumed pull's run now, or every later pull would see the same spare
                 // capacity and start a run too.

@@ -11,8 +11,8 @@ use std::time::Instant;
 use darter_tracker::TaskId;
 
 use super::{
-    AHEAD_BYTES_MAX, CONSECUTIVE_LAYERS_MIN, LAYERS_MAX, LOW_WATER_BYTES, LayerRequest, PrefetchId,
-    RequestOrder, SKIP_GRACE,
+    AHEAD_BYTES_MAX, CONSECUTIVE_LAYERS_MIN, LAYERS_MAX, LayerRequest, PrefetchId, RequestOrder,
+    SKIP_GRACE, START_NEXT_BELOW_BYTES,
 };
 use crate::times;
 
@@ -66,7 +66,7 @@ pub(super) struct ListedLayer {
     /// The bytes that cancelled prefetches of the layer have fetched, and the time of the last
     /// cancellation. They are reported as wasted only after a delay, because the client may still
     /// request the layer.
-    pub(super) wasted_bytes_and_time: Option<(u64, Instant)>,
+    pub(super) unconfirmed_waste: Option<(u64, Instant)>,
 }
 
 /// The work in progress for one client's image.
@@ -133,7 +133,7 @@ impl<C, T> ListedManifest<C, T> {
         let is_first_request = !self.layers[index].requested;
         self.layers[index].requested = true;
         self.layers[index].open_requests += 1;
-        self.layers[index].wasted_bytes_and_time = None;
+        self.layers[index].unconfirmed_waste = None;
         self.request_template = Some(template);
         self.last_used = now;
         if is_first_request {
@@ -165,7 +165,11 @@ impl<C, T> ListedManifest<C, T> {
         let is_client_done = self
             .slot_free_since
             .is_some_and(|since| now >= since + times::GONE);
-        for layer in self.layers.iter_mut().filter(|layer| layer.is_prefetched()) {
+        for layer in self
+            .layers
+            .iter_mut()
+            .filter(|layer| layer.has_live_prefetch())
+        {
             let is_skipped = layer
                 .skipped_at
                 .is_some_and(|since| now >= since + SKIP_GRACE);
@@ -260,7 +264,7 @@ impl<C, T> ListedManifest<C, T> {
     ) -> Option<usize> {
         let from = self.expected_from_if_may_prefetch()?;
         // The next layer starts shortly before those in progress end, so that no link idles.
-        let is_due = totals.within_limits() && totals.remaining_bytes < LOW_WATER_BYTES;
+        let is_due = totals.within_limits() && totals.remaining_bytes < START_NEXT_BELOW_BYTES;
         let next = self.unstarted(from..self.layers.len()).next();
         self.startable_with_peers(from, totals)
             .take(LOOKUPS_MAX)
@@ -315,7 +319,7 @@ impl<C, T> ListedManifest<C, T> {
         let active_layers = self
             .layers
             .iter()
-            .filter(|layer| layer.open_requests > 0 || layer.is_prefetched());
+            .filter(|layer| layer.open_requests > 0 || layer.has_live_prefetch());
         // The prefetched layers before this index are guesses.
         let guesses_end = match self.order {
             RequestOrder::Any => self.expected_from(),
@@ -352,12 +356,12 @@ impl ListedLayer {
             prefetch: None,
             is_prefetch_stopping: false,
             has_tried_prefetch: false,
-            wasted_bytes_and_time: None,
+            unconfirmed_waste: None,
         }
     }
 
     /// Whether the layer has a prefetch, running or complete, that is not being stopped.
-    pub(super) fn is_prefetched(&self) -> bool {
+    pub(super) fn has_live_prefetch(&self) -> bool {
         self.prefetch.is_some() && !self.is_prefetch_stopping
     }
 
@@ -365,9 +369,9 @@ impl ListedLayer {
     pub(super) fn cancel_prefetch(&mut self, now: Instant) {
         self.is_prefetch_stopping = false;
         if let Some(started) = self.prefetch.take() {
-            let earlier_bytes = self.wasted_bytes_and_time.map_or(0, |(bytes, _)| bytes);
+            let earlier_bytes = self.unconfirmed_waste.map_or(0, |(bytes, _)| bytes);
             let bytes = earlier_bytes + started.bytes;
-            self.wasted_bytes_and_time = (bytes > 0).then_some((bytes, now));
+            self.unconfirmed_waste = (bytes > 0).then_some((bytes, now));
         }
     }
 }

@@ -14,7 +14,7 @@ use super::listed::PrefetchTotals;
 use super::*;
 
 /// At this length, three layers start at a time once the requested ones are complete.
-const LENGTH: u64 = LOW_WATER_BYTES.div_ceil(3);
+const LENGTH: u64 = START_NEXT_BELOW_BYTES.div_ceil(3);
 
 const SECOND: Duration = Duration::from_secs(1);
 

@@ -369,9 +369,9 @@ fn step() -> impl Strategy<Value = TagOperation> {
 }
 
 proptest! {
-    /// For any sequence of steps, a result was reported for this tag and variant, is max_age enough,
-    /// and does not predate the last push. Only one member at a time is sent to the registry,
-    /// unless one has just failed.
+    /// For any sequence of steps, a result was reported for this tag and variant, is max_age
+    /// enough, and does not predate the last push. Only one member at a time is sent to the
+    /// registry, unless one has just failed.
     #[test]
     fn results_are_fresh_and_one_member_fetches_at_a_time(
         steps in proptest::collection::vec(step(), 1..200),

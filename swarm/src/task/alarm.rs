@@ -12,7 +12,7 @@ const SLEEP_MIN: Duration = Duration::from_millis(1);
 pub(super) struct Alarm {
     /// Notices a wake-up that comes much later than planned, as after this process was frozen.
     stall_detector: OwnStallDetector,
-    /// When `Downloader::advance` last ran. It makes a full pass over the task's state.
+    /// When `Downloader::do_due_work` last ran. It makes a full pass over the task's state.
     advanced_at: Instant,
     /// The cached deadline, or `None` if it must be recomputed.
     deadline: Option<Instant>,
@@ -27,7 +27,7 @@ impl Alarm {
         }
     }
 
-    /// Records a call of `Downloader::advance`.
+    /// Records a call of `Downloader::do_due_work`.
     pub(super) fn record_advance(&mut self, now: Instant) {
         self.stall_detector.record_wake(now);
         self.advanced_at = now;
@@ -61,7 +61,7 @@ impl Alarm {
 
     /// The end of the grace period after a late wake-up, during which a silent peer does not count
     /// as failed.
-    pub(super) fn stall_grace_end(&self, now: Instant) -> Option<Instant> {
+    pub(super) fn late_wake_up_grace_end(&self, now: Instant) -> Option<Instant> {
         self.stall_detector.stall_grace_end(now)
     }
 }

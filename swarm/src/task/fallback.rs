@@ -92,7 +92,9 @@ impl Downloader {
         }
         // A pull that is only queued behind this node's other pulls has working peers, so it has no
         // reason to fetch without a lease.
-        if self.link.is_silent_or_homeless(&self.silence_timeouts, now)
+        if self
+            .link
+            .is_home_silent_or_missing(&self.silence_timeouts, now)
             && !self.stalled.is_behind_other_pulls(now)
         {
             ReaderNeed::Unleased
@@ -105,7 +107,7 @@ impl Downloader {
     /// usable peer, because that peer needs time to deliver.
     pub(super) fn urgent_piece(&self, now: Instant) -> Option<PieceIndex> {
         let has_just_listed_holder = |piece: PieceIndex| {
-            self.link.pull_piece_calls.has_recent_sources(
+            self.link.pull_piece_calls.has_recently_listed_holders(
                 piece,
                 self.tuning.urgent_retry_delay,
                 now,
@@ -206,7 +208,7 @@ impl Downloader {
             let kind = Some(ErrorKind::Unreachable);
             let was_turn_requested = neighbour.record_turn_failure(kind, now, &mut self.rng);
             if was_turn_requested {
-                self.turn_requests.failed_since_advance += 1;
+                self.turn_requests.failures_to_replace += 1;
                 self.actions.push_back(Action::WithdrawTurnRequest { peer });
             }
             let batch_starts: Vec<PieceIndex> = neighbour.requested_batch_starts().collect();

@@ -34,7 +34,10 @@ impl Downloader {
     /// have, and can take any of them. Such traffic between zones costs less than every node
     /// fetching from the upstream.
     pub(super) fn drive_exporter_sessions(&mut self, now: Instant) {
-        if !self.has_several_zones || !self.link.is_silent_or_homeless(&self.silence_timeouts, now)
+        if !self.has_several_zones
+            || !self
+                .link
+                .is_home_silent_or_missing(&self.silence_timeouts, now)
         {
             return;
         }

@@ -333,12 +333,16 @@ impl HomeLink {
 
     /// Whether there is no home, or none has responded for too long. The pieces that readers wait
     /// for may then be fetched from the upstream without a lease.
-    pub(super) fn is_silent_or_homeless(&self, timeouts: &SilenceEstimator, now: Instant) -> bool {
+    pub(super) fn is_home_silent_or_missing(
+        &self,
+        timeouts: &SilenceEstimator,
+        now: Instant,
+    ) -> bool {
         self.is_homeless() || self.silent_at(timeouts).is_some_and(|at| now >= at)
     }
 
-    /// When [`Self::is_silent_or_homeless`] becomes true, unless a home responds. Unlike the wait
-    /// of `failover_at`, this one does not start again with the next home.
+    /// When [`Self::is_home_silent_or_missing`] becomes true, unless a home responds. Unlike the
+    /// wait of `failover_at`, this one does not start again with the next home.
     fn silent_at(&self, timeouts: &SilenceEstimator) -> Option<Instant> {
         let silence_timeout = self.home().map_or(times::SILENCE, |home| {
             timeouts.timeout(home, times::SILENCE)
@@ -429,7 +433,7 @@ impl Downloader {
     /// fetched from the upstream.
     pub(crate) fn handle_homes(&mut self, homes: Vec<NodeId>, now: Instant) {
         self.link.set_ranked_homes(homes, now);
-        self.advance(now);
+        self.do_due_work(now);
     }
 
     /// Handles a membership change. A pull keeps the home it is registered with as long as that
@@ -572,18 +576,18 @@ impl Downloader {
         runs_max: usize,
         now: Instant,
     ) -> bool {
-        let could_start = self.upstream_runs.can_start_regular_run(now);
+        let could_start = self.upstream_runs.can_start_run_within_limit(now);
         let batch_bytes =
             batch::piece_count_max_within_run(&self.geometry) * self.geometry.piece_size().bytes();
         self.upstream_runs.other_pulls_run_count = other_pulls_run_count;
-        self.upstream_runs.upstream_runs_max =
+        self.upstream_runs.all_pulls_runs_max =
             runs_max.min((RUN_BATCHES_BYTES_MAX / batch_bytes) as usize);
         let was_waiting = self.link.pull_piece_calls.is_at_run_limit
-            || (!could_start && self.upstream_runs.can_start_regular_run(now));
-        let resumes = was_waiting && self.is_another_run_allowed();
+            || (!could_start && self.upstream_runs.can_start_run_within_limit(now));
+        let resumes = was_waiting && self.node_allows_another_run();
         if resumes {
             self.link.schedule_pull_piece(now);
-            self.advance(now);
+            self.do_due_work(now);
         }
         resumes
     }
@@ -598,13 +602,13 @@ impl Downloader {
     /// Whether the node's limit on runs at this upstream allows another run. A suspended prefetch
     /// is allowed none. Without the limit, one slow node might take the leases for all layers of an
     /// image.
-    pub(super) fn is_another_run_allowed(&self) -> bool {
+    pub(super) fn node_allows_another_run(&self) -> bool {
         // The node's limit is the highest of three: this pull's own, the current one for all pulls
         // at this upstream, and the fixed `runs_per_node`.
         let runs_max = self
             .upstream_runs
             .concurrent_runs_max()
-            .max(self.upstream_runs.upstream_runs_max);
+            .max(self.upstream_runs.all_pulls_runs_max);
         !self.is_prefetch_suspended()
             && self.run_count_towards_limit() + self.upstream_runs.other_pulls_run_count
                 < self.tuning.runs_per_node.max(runs_max)
@@ -655,11 +659,11 @@ impl Downloader {
         }
         let is_any_piece_offered = unoffered.count() < wanted.count();
         // In a partial read, a reader is waiting for every wanted piece.
-        let is_partial = self.is_partial_read();
+        let is_partial = self.wants_only_some_pieces();
         // A reader that waits for a piece which no peer offers overrides the node's limit on runs.
         let overrides_run_limit = is_partial || self.reader_needs_unoffered(&unoffered, now);
         self.link.pull_piece_calls.is_at_run_limit =
-            !overrides_run_limit && !self.is_another_run_allowed();
+            !overrides_run_limit && !self.node_allows_another_run();
         // With no neighbours, and the limit on runs reached, the call is pointless until a reader
         // has waited long enough to override the limit.
         if self.link.pull_piece_calls.is_at_run_limit
@@ -678,12 +682,12 @@ impl Downloader {
         // `can_fetch` asks the home for a lease. A node whose neighbours are slow to download the
         // pieces that it has fetched leaves further leases to others. Otherwise pieces would pile
         // up behind its uplink.
-        let can_fetch = self.upstream_runs.can_start_regular_run(now)
+        let can_fetch = self.upstream_runs.can_start_run_within_limit(now)
             && !self.link.pull_piece_calls.is_at_run_limit
             && (overrides_run_limit
                 || self
                     .upstream_runs
-                    .are_pieces_taken_within(self.tuning.unshared_piece_wait_max, now));
+                    .are_pieces_shared_within(self.tuning.unshared_piece_wait_max, now));
         // Skip the call if the neighbours supply this node and it wants no lease. Each call takes
         // time at the home, which may serve thousands of members. With zones, the home needs the
         // call to learn which pieces each zone has, and to assign *imports*, in which one member

@@ -39,14 +39,14 @@ impl Downloader {
                 neighbour.mark_session_open();
             }
         }
-        self.advance(now);
+        self.do_due_work(now);
     }
 
     /// Handles a neighbour's announcement of new pieces.
     pub fn handle_have(&mut self, peer: NodeId, pieces: &[PieceRange], now: Instant) {
         let valid_ranges: Vec<PieceRange> = pieces
             .iter()
-            .filter_map(|range| self.clamp_range(*range))
+            .filter_map(|range| self.clamp_to_blob(*range))
             .collect();
         // A peer could list the same range many times. To bound the work, at most as many pieces
         // are handled as the blob has.
@@ -64,7 +64,7 @@ impl Downloader {
         // still lacks can keep the node from fetching, and the neighbour may now have them. Only
         // the second effect needs `advance`.
         if self.upstream_runs.has_pieces_awaiting_upload() {
-            self.advance(now);
+            self.do_due_work(now);
         } else {
             self.request_turn_if_eligible(peer, now);
         }
@@ -84,7 +84,7 @@ impl Downloader {
         if let Some(neighbour) = self.neighbours.get_mut(&peer) {
             neighbour.mark_session_closed(now);
         }
-        self.advance(now);
+        self.do_due_work(now);
     }
 
     /// Handles a failed connection attempt. This node avoids the peer for a while, and reports it
@@ -96,7 +96,7 @@ impl Downloader {
         }
         let failed_pieces = Vec::new();
         self.blame(peer, failed_pieces, ErrorKind::Unreachable);
-        self.advance(now);
+        self.do_due_work(now);
     }
 
     /// Handles a peer that does not know the task. The peer is reported to the home, which then
@@ -108,7 +108,7 @@ impl Downloader {
         }
         let failed_pieces = Vec::new();
         self.blame(peer, failed_pieces, ErrorKind::NotFound);
-        self.advance(now);
+        self.do_due_work(now);
     }
 
     /// Opens a session with each of `nodes` that needs one.
@@ -147,7 +147,7 @@ impl Downloader {
             }
             self.record_offers(
                 source.node,
-                self.clamp_range(source.pieces)
+                self.clamp_to_blob(source.pieces)
                     .into_iter()
                     .flat_map(PieceRange::iter),
             );

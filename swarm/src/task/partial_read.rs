@@ -35,7 +35,7 @@ impl Downloader {
         self.link.register_again();
         self.readers.window_piece_count = Some(window_piece_count);
         self.move_window(now);
-        self.advance(now);
+        self.do_due_work(now);
     }
 
     /// Sets whether the next request may be the last that the upstream accepts, for example because
@@ -96,14 +96,14 @@ impl Downloader {
         if self.pieces.unwanted != unwanted {
             self.pieces.unwanted = unwanted;
             self.link.schedule_pull_piece(now);
-            self.link.pull_piece_calls.is_due_at_once |= self.is_partial_read();
-            self.advance(now);
+            self.link.pull_piece_calls.is_due_at_once |= self.wants_only_some_pieces();
+            self.do_due_work(now);
         }
     }
 
     /// Whether only some pieces of the blob are wanted: the ranges of the readers, or a window.
     #[must_use]
-    pub fn is_partial_read(&self) -> bool {
+    pub fn wants_only_some_pieces(&self) -> bool {
         self.pieces.unwanted.is_some()
     }
 
@@ -134,7 +134,7 @@ impl Downloader {
     /// comes from a home's lease, so it may reach beyond the blob.
     pub(super) fn first_wanted_range(&self, run: PieceRange) -> Option<PieceRange> {
         let mut pieces = self
-            .clamp_range(run)?
+            .clamp_to_blob(run)?
             .iter()
             .skip_while(|piece| !self.wants(*piece));
         let first = pieces.next()?;

@@ -41,11 +41,11 @@ const TURN_REQUESTS_PER_SLOT: usize = 2;
 pub(super) struct TurnRequests {
     /// Whether requests are suspended for lack of a download slot.
     pub(super) is_waiting_for_slot: bool,
-    /// The number of turn requests that have failed since the last `Downloader::advance`, which
+    /// The number of turn requests that have failed since the last `Downloader::do_due_work`, which
     /// acts on the pull's state after an event. A pull that waits for a slot replaces each failed
     /// request with a request to another peer. Otherwise the free slots for which it made those
     /// requests would stay unused.
-    pub(super) failed_since_advance: usize,
+    pub(super) failures_to_replace: usize,
 }
 
 impl Downloader {
@@ -161,7 +161,7 @@ impl Downloader {
         if !neighbour.record_turn_failure(error_kind, now, &mut self.rng) {
             return;
         }
-        self.turn_requests.failed_since_advance += 1;
+        self.turn_requests.failures_to_replace += 1;
         if let Some(error_kind) = error_kind {
             // The offers of an unreachable peer are remembered, and the peer is asked again after
             // its backoff.
@@ -171,7 +171,7 @@ impl Downloader {
             // The complaint to the home names no pieces, since only a turn request has failed.
             self.blame(peer, Vec::new(), error_kind);
         }
-        self.advance(now);
+        self.do_due_work(now);
     }
 
     /// Cancels expired requests. If this node itself has just stalled, as when its process was
@@ -223,7 +223,7 @@ impl Downloader {
                 }
                 None => {
                     neighbour.record_turn_failure(error_kind, now, &mut self.rng);
-                    self.turn_requests.failed_since_advance += 1;
+                    self.turn_requests.failures_to_replace += 1;
                     self.actions.push_back(Action::WithdrawTurnRequest { peer });
                 }
             }
@@ -245,7 +245,7 @@ impl Downloader {
     /// Requests a turn from every peer with a wanted piece, unless the pull is waiting for a
     /// download slot. A waiting pull only replaces the requests that have failed.
     pub(super) fn request_due_turns(&mut self, now: Instant) {
-        let failed_count = std::mem::take(&mut self.turn_requests.failed_since_advance);
+        let failed_count = std::mem::take(&mut self.turn_requests.failures_to_replace);
         if self.is_complete() {
             return;
         }
@@ -406,8 +406,8 @@ impl Downloader {
             let awaited = self.first_awaited_piece(peer, &wanted, Duration::ZERO, now);
             return awaited.or_else(|| self.neighbours.get(&peer)?.offered_among(&wanted).next());
         }
-        if let Some(piece) =
-            suggested.and_then(|suggested| self.next_of_stripe(peer, suggested, &wanted, now))
+        if let Some(piece) = suggested
+            .and_then(|suggested| self.awaited_or_stripe_piece(peer, suggested, &wanted, now))
         {
             return Some(piece);
         }

@@ -43,7 +43,7 @@ impl Downloader {
     /// A piece that a reader has long waited for takes precedence, even if other neighbours have it
     /// too. Returns `None` if there is no piece of either kind, if `peer` lacks part of the blob,
     /// or if the blob has no stripes.
-    pub(super) fn next_of_stripe(
+    pub(super) fn awaited_or_stripe_piece(
         &mut self,
         peer: NodeId,
         suggested: PieceIndex,

@@ -59,7 +59,7 @@ pub(super) struct UpstreamRuns {
     /// The number of runs that this node's other tasks have at the same upstream.
     pub(super) other_pulls_run_count: usize,
     /// The limit on the runs of all of this node's tasks at that upstream.
-    pub(super) upstream_runs_max: usize,
+    pub(super) all_pulls_runs_max: usize,
     /// What the node has learnt about this upstream from all of its pulls.
     pub(super) advice: UpstreamAdvice,
     /// Measurements of the upstream that the node has yet to collect for its `advice`.
@@ -84,8 +84,8 @@ pub(super) struct UpstreamRuns {
     /// have come from the upstream or from another zone, or were stored before the pull began.
     unshared: BTreeSet<PieceIndex>,
     /// Decides when a failed request is retried, and when the pull gives up.
-    pub(super) policy: RetryPolicy,
-    /// The time of the last failure that `policy` has counted, if that came with a pause.
+    pub(super) retry_policy: RetryPolicy,
+    /// The time of the last failure that `retry_policy` has counted, if that came with a pause.
     paused_at: Option<Instant>,
     /// Whether the registry responds to a range request with the whole blob.
     ignores_ranges: bool,
@@ -279,7 +279,7 @@ impl UpstreamRuns {
             runs: BTreeMap::new(),
             last_run_id: 0,
             other_pulls_run_count: 0,
-            upstream_runs_max: 1,
+            all_pulls_runs_max: 1,
             advice: UpstreamAdvice::default(),
             sample: UpstreamSample::default(),
             may_replace_slow_sources: true,
@@ -289,7 +289,7 @@ impl UpstreamRuns {
             partial_read_reader_count: 0,
             awaiting_upload: BTreeMap::new(),
             unshared: stored_pieces.iter().collect(),
-            policy: RetryPolicy::new(stored_pieces.count(), now),
+            retry_policy: RetryPolicy::new(stored_pieces.count(), now),
             paused_at: None,
             ignores_ranges: false,
             wants_whole_lease: false,
@@ -301,7 +301,7 @@ impl UpstreamRuns {
 
     /// Records a stored piece of `run`.
     pub(super) fn record_piece(&mut self, run: RunId, piece: PieceIndex, now: Instant) {
-        self.policy.record_upstream_piece();
+        self.retry_policy.record_upstream_piece();
         self.record_progress(run, now);
         self.awaiting_upload.insert(piece, now);
         self.unshared.insert(piece);
@@ -391,12 +391,12 @@ impl UpstreamRuns {
                 // The agent delays a client's response headers for at most `HEADERS_DELAY_MAX`. If
                 // the pause would last until then, the upstream counts as failing now. The pull can
                 // then give up while the client can still be sent the upstream's 429 or 503.
-                self.policy.mark_failing_if_long_pause(pause, now);
-                self.policy.defer_requests_until(now + pause);
+                self.retry_policy.mark_failing_if_long_pause(pause, now);
+                self.retry_policy.defer_requests_until(now + pause);
             }
             _ => {
                 self.paused_at = pause.map(|_| now);
-                self.policy
+                self.retry_policy
                     .record_failure(error_class, has_other_credentials, now);
             }
         }
@@ -406,7 +406,7 @@ impl UpstreamRuns {
     /// again within that time, and can then report the rest of a longer pause.
     pub(super) fn apply_pause(&mut self, pause: Option<Pause>, now: Instant) {
         if let Some(pause) = pause {
-            self.policy
+            self.retry_policy
                 .defer_requests_until(now + pause.left.min(times::STALE));
             // A member whose registry is preparing a response reports a short pause to the home
             // again and again (see `take_due_report`). Any pause of up to `GONE` is taken for such
@@ -497,7 +497,7 @@ impl UpstreamRuns {
     /// Whether another run may start. The next one may start while the last pieces of the previous
     /// one are in flight, which avoids a gap, unless the upstream's rate limits have restricted
     /// this node to one run at a time.
-    pub(super) fn can_start_regular_run(&self, now: Instant) -> bool {
+    pub(super) fn can_start_run_within_limit(&self, now: Instant) -> bool {
         let run_count = if self.advice.is_limited_to_one_run {
             self.outstanding_ranges().len()
         } else {
@@ -509,12 +509,12 @@ impl UpstreamRuns {
     /// The number of runs that may be read concurrently. `SOLE_DOWNLOADER_RUNS_MAX` is the most
     /// that a home allows, and only to a task's sole downloader.
     pub(super) fn concurrent_runs_max(&self) -> usize {
-        let runs = self.upstream_runs_max.min(SOLE_DOWNLOADER_RUNS_MAX);
+        let runs = self.all_pulls_runs_max.min(SOLE_DOWNLOADER_RUNS_MAX);
         runs.max(self.partial_read_reader_count.min(PARTIAL_READ_RUNS_MAX))
     }
 
     /// Whether each fetched piece that no neighbour has taken has waited less than `wait_max`.
-    pub(super) fn are_pieces_taken_within(&self, wait_max: Duration, now: Instant) -> bool {
+    pub(super) fn are_pieces_shared_within(&self, wait_max: Duration, now: Instant) -> bool {
         self.awaiting_upload
             .values()
             .all(|since| now.saturating_duration_since(*since) < wait_max)
@@ -578,7 +578,7 @@ impl UpstreamRuns {
     /// `Register` call must still be able to list all runs.
     pub(super) fn may_start_any_run(&self, now: Instant) -> bool {
         let runs_max = (self.concurrent_runs_max() + 1).min(RegisterRequest::RUNS_MAX);
-        self.policy.may_request(now) && self.runs.len() < runs_max
+        self.retry_policy.may_request(now) && self.runs.len() < runs_max
     }
 
     /// Applies the state that a home has reported for a lease. A run may have a new lease by now,
@@ -709,7 +709,7 @@ impl UpstreamRuns {
             .values()
             .min()
             .map(|since| *since + times::GONE);
-        runs.chain([upload_deadline, self.policy.retry_at()])
+        runs.chain([upload_deadline, self.retry_policy.retry_at()])
             .flatten()
             .filter(move |at| *at > now)
     }

@@ -60,7 +60,7 @@ impl Downloader {
             && self.upstream_runs.may_replace_slow_sources
             && self.upstream_runs.is_idle()
             && !self.upstream_runs.ignores_ranges()
-            && !self.is_partial_read()
+            && !self.wants_only_some_pieces()
             && self.has_waiting_reader();
         if !may_start {
             return;
@@ -158,7 +158,7 @@ impl Downloader {
             .rev();
         let mut run = consecutive_ranges.max_by_key(|range| range.count.min(trial.piece_count))?;
         run.count = run.count.min(trial.piece_count);
-        if !self.upstream_runs.can_start_regular_run(now) {
+        if !self.upstream_runs.can_start_run_within_limit(now) {
             return None;
         }
         self.trial = TrialState::Requested(trial);
@@ -182,7 +182,7 @@ impl Downloader {
 
     /// Ends a running trial if the peers would have sent its pieces by now. The upstream has then
     /// lost the trial. Returns the trial's last piece, by which the caller finds the run.
-    pub(super) fn take_lost_trial(&mut self, now: Instant) -> Option<PieceIndex> {
+    pub(super) fn end_trial_if_lost(&mut self, now: Instant) -> Option<PieceIndex> {
         let TrialState::Running(trial, run, Some(first_piece_at)) = self.trial else {
             return None;
         };

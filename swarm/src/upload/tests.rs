@@ -234,7 +234,7 @@ fn tasks_that_requeue_at_once_do_not_starve_others() {
 fn unshared_pieces_are_suggested_in_rotation() {
     let mut unshared = UnsharedPieces::default();
     let mut name = |pieces: &[u32]| {
-        unshared.set(pieces.iter().copied().map(PieceIndex));
+        unshared.set_candidates(pieces.iter().copied().map(PieceIndex));
         unshared.suggest().map(|piece| piece.0)
     };
     assert_eq!(name(&[]), None);
@@ -360,8 +360,8 @@ fn extra_slots_respect_the_byte_limit() {
         Tuning::DEFAULT.uploads + 12
     );
     for (bytes, peak) in [
-        (BYTES_MAX as u32 / 8, 8),
-        (BYTES_MAX as u32, Tuning::DEFAULT.uploads),
+        (BASE_WINDOW_BYTES as u32 / 8, 8),
+        (BASE_WINDOW_BYTES as u32, Tuning::DEFAULT.uploads),
     ] {
         assert_eq!(
             simulate(&mut uploads, 100, bytes, far, fast, 0),

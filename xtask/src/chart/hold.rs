@@ -19,7 +19,8 @@ const ENTRY: [&str; 2] = [
 /// The first minor version that has MutatingAdmissionPolicies by default.
 const MUTATIONS_SINCE: u8 = 36;
 
-/// Runs the checks. Returns a rendering with all policies, and the Kubernetes version that it is for.
+/// Runs the checks. Returns a rendering with all policies, and the Kubernetes version that it is
+/// for.
 pub(super) fn check(helm: &str, chart: &Path) -> Result<(u8, String)> {
     pass_patterns(helm, chart)?;
     mount_table(helm, chart)?;
@@ -60,7 +61,8 @@ fn pass_patterns(helm: &str, chart: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Checks that the agent alone gets the node's mount table, read-only, whether it has entries or not.
+/// Checks that the agent alone gets the node's mount table, read-only, whether it has entries or
+/// not.
 fn mount_table(helm: &str, chart: &Path) -> Result<()> {
     let pod = |values: &[&str]| -> Result<Value> {
         let objects = objects(&render(helm, chart, OLDEST, values)?)?;

@@ -15,7 +15,7 @@ pub fn has_dot_segments(path: &str) -> bool {
 /// Returns whether a server could resolve `path` to a path above the directory in which `path`
 /// starts.
 #[must_use]
-pub fn climbs_out(path: &str) -> bool {
+pub fn climbs_above_start(path: &str) -> bool {
     // Only some servers treat an escaped slash as a separator, so each segment is counted in the
     // way that climbs highest: `a%2Fb` descends only one level, but `..%2F..` climbs two.
     let mut depth = 0;
@@ -71,7 +71,7 @@ mod tests {
             ("/..\\a", true, true),
         ] {
             assert_eq!(
-                (has_dot_segments(path), climbs_out(path)),
+                (has_dot_segments(path), climbs_above_start(path)),
                 (has_dots, climbs),
                 "{path}"
             );

@@ -87,7 +87,7 @@ pub struct Metrics {
     pub client_refusals: Counter,
     /// This includes the bytes received through blind tunnels.
     pub forwarded_bytes: Counter,
-    pub tunnels: TunnelMetrics,
+    pub blind_tunnels: TunnelMetrics,
     pub misses: MissLog,
     pub outages: OutageLog,
     pub runtime_bypasses: RuntimeBypassLog,
@@ -234,7 +234,7 @@ impl Default for Metrics {
                 "passed",
                 "Bytes passed from upstreams to clients outside the swarm",
             ),
-            tunnels: TunnelMetrics::new(register_bytes(
+            blind_tunnels: TunnelMetrics::new(register_bytes(
                 metric_registry,
                 "tunnelled",
                 "Bytes that bypassed the swarm through blind tunnels",
@@ -469,14 +469,14 @@ impl Metrics {
     /// `registry.example.org` or `10.0.0.1:5000`.
     #[must_use]
     pub fn record_blind_tunnel(&self, host: &str) -> TunnelCounters {
-        self.tunnels.begin(host, &self.forwarded_bytes)
+        self.blind_tunnels.begin(host, &self.forwarded_bytes)
     }
 
     /// Returns the bytes that bypassed the swarm: those of forwarded images and files, all traffic
     /// in blind tunnels, and the layers that the runtime got without this agent.
     #[must_use]
     pub fn bypassed_bytes(&self) -> u64 {
-        let tunnelled: u64 = self.tunnels.bytes_by_host().values().sum();
+        let tunnelled: u64 = self.blind_tunnels.bytes_by_host().values().sum();
         // The layers that the runtime got without this agent may have come through a blind tunnel,
         // so a sum could count them twice.
         self.misses.bypassed_bytes() + tunnelled.max(self.runtime_bypasses.bypassed_bytes())

@@ -41,7 +41,7 @@ struct RateDebt {
 
 impl RateLimit {
     /// Creates a limit that reads its bytes per second from `rate`, which the caller may change.
-    pub fn with_shared_rate(rate: Arc<AtomicU64>) -> Self {
+    pub fn with_adjustable_rate(rate: Arc<AtomicU64>) -> Self {
         Self {
             rate,
             debt: Mutex::new(RateDebt {
@@ -129,7 +129,7 @@ pub struct TaskRateLimit {
 impl RateLimits {
     /// Creates limits in bytes per second; 0 means unlimited.
     pub fn new(download: u64, upload: u64, per_task: u64) -> Arc<Self> {
-        let limit = |rate| RateLimit::with_shared_rate(Arc::new(AtomicU64::new(rate)));
+        let limit = |rate| RateLimit::with_adjustable_rate(Arc::new(AtomicU64::new(rate)));
         let per_task = Arc::new(AtomicU64::new(per_task));
         Arc::new(Self {
             download: limit(download),
@@ -149,7 +149,7 @@ impl RateLimits {
     pub fn new_task_limit(self: &Arc<Self>) -> TaskRateLimit {
         TaskRateLimit {
             node: self.clone(),
-            task: RateLimit::with_shared_rate(self.per_task.clone()),
+            task: RateLimit::with_adjustable_rate(self.per_task.clone()),
         }
     }
 }

@@ -110,7 +110,7 @@ impl RegistryPath {
 
     /// Returns a name that is unique on the repository's host: `<name>`, or `<prefix>/v2/<name>`.
     #[must_use]
-    pub fn prefixed_repository(&self) -> String {
+    pub fn repository_with_path_prefix(&self) -> String {
         if self.prefix.is_empty() {
             self.name.clone()
         } else {
@@ -119,8 +119,9 @@ impl RegistryPath {
     }
 
     /// Returns the repository's name with its `host`, for display. A secret in the prefix, such as
-    /// an access token, is redacted. The form is `<host>/` and then [`Self::prefixed_repository`],
-    /// which gives `example.org/app`, or `example.org//api/v2/app` with the prefix `/api`.
+    /// an access token, is redacted. The form is `<host>/` and then
+    /// [`Self::repository_with_path_prefix`], which gives `example.org/app`, or
+    /// `example.org//api/v2/app` with the prefix `/api`.
     #[must_use]
     pub fn display_repository(&self, host: &str) -> String {
         let host_and_prefix = redact(format_args!("{host}{}", self.prefix));
@@ -141,7 +142,7 @@ impl RegistryPath {
 
     /// Returns whether the path names a blob or a manifest.
     #[must_use]
-    pub fn is_content(&self) -> bool {
+    pub fn is_blob_or_manifest(&self) -> bool {
         self.is_manifest() || matches!(self.resource, Resource::Blob(_))
     }
 
@@ -297,7 +298,7 @@ mod tests {
     /// Returns the repository in `path`, if the path names a blob.
     fn blob_repository(path: &str) -> Option<String> {
         let path = RegistryPath::parse(path)?;
-        matches!(path.resource, Resource::Blob(_)).then(|| path.prefixed_repository())
+        matches!(path.resource, Resource::Blob(_)).then(|| path.repository_with_path_prefix())
     }
 
     #[test]

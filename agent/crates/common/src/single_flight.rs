@@ -23,7 +23,7 @@ const DEFAULT_WAIT_MAX: Duration = Duration::from_secs(10);
 const JOIN_WINDOW_DIVISOR: u32 = 5;
 
 /// The result of a request, and whether it may be shared.
-pub enum JoinOutcome<T, R> {
+pub enum FlightResult<T, R> {
     /// Shared with all waiters.
     Shared(T),
     /// Only for the caller that has sent the request. The waiters send their own requests.
@@ -88,9 +88,9 @@ impl<K: Clone + Eq + Hash, T: Clone> SingleFlight<K, T> {
 
     /// Like [`Self::run_or_join`], for a result that every waiter may have.
     pub async fn run_or_join_shared(&self, key: K, send: impl Future<Output = T>) -> T {
-        let send = async { JoinOutcome::Shared(send.await) };
+        let send = async { FlightResult::Shared(send.await) };
         match self.run_or_join(key, send).await {
-            JoinOutcome::Shared(result) | JoinOutcome::Private(result) => result,
+            FlightResult::Shared(result) | FlightResult::Private(result) => result,
         }
     }
 
@@ -99,15 +99,15 @@ impl<K: Clone + Eq + Hash, T: Clone> SingleFlight<K, T> {
     pub async fn run_or_join<R>(
         &self,
         key: K,
-        send: impl Future<Output = JoinOutcome<T, R>>,
-    ) -> JoinOutcome<T, R> {
+        send: impl Future<Output = FlightResult<T, R>>,
+    ) -> FlightResult<T, R> {
         let guard = self.join_or_create(key);
         // Whoever gets the lock while the state is still pending sends the request.
         let Ok(mut state) = timeout(self.wait_max, guard.request.state.lock()).await else {
             return send.await;
         };
         match &*state {
-            SharedState::Shared(response) => return JoinOutcome::Shared(response.clone()),
+            SharedState::Shared(response) => return FlightResult::Shared(response.clone()),
             SharedState::Private => {
                 // Release the lock first, so that all waiters send their requests concurrently.
                 drop(state);
@@ -119,8 +119,8 @@ impl<K: Clone + Eq + Hash, T: Clone> SingleFlight<K, T> {
         // Later arrivals send a new request.
         guard.remove_from(&mut lock(&self.requests));
         *state = match &outcome {
-            JoinOutcome::Shared(response) => SharedState::Shared(response.clone()),
-            JoinOutcome::Private(_) => SharedState::Private,
+            FlightResult::Shared(response) => SharedState::Shared(response.clone()),
+            FlightResult::Private(_) => SharedState::Private,
         };
         outcome
     }
@@ -191,7 +191,7 @@ mod tests {
     async fn request(
         flight: &SingleFlight<&'static str, usize>,
         key: &'static str,
-        outcome: JoinOutcome<usize, usize>,
+        outcome: FlightResult<usize, usize>,
         sent_count: &AtomicUsize,
     ) -> usize {
         let send = async {
@@ -200,7 +200,7 @@ mod tests {
             outcome
         };
         match flight.run_or_join(key, send).await {
-            JoinOutcome::Shared(response) | JoinOutcome::Private(response) => response,
+            FlightResult::Shared(response) | FlightResult::Private(response) => response,
         }
     }
 
@@ -210,7 +210,7 @@ mod tests {
         let sent_count = AtomicUsize::new(0);
         for round in 1..=2 {
             let requests = (0..100)
-                .map(|caller| request(&flight, "/a", JoinOutcome::Shared(caller), &sent_count));
+                .map(|caller| request(&flight, "/a", FlightResult::Shared(caller), &sent_count));
             let responses = join_all(requests).await;
             assert_eq!(
                 (responses, sent_count.load(Ordering::Relaxed)),
@@ -219,7 +219,7 @@ mod tests {
             assert!(flight.is_empty());
         }
         join_all(
-            ["/a", "/b"].map(|key| request(&flight, key, JoinOutcome::Shared(0), &sent_count)),
+            ["/a", "/b"].map(|key| request(&flight, key, FlightResult::Shared(0), &sent_count)),
         )
         .await;
         assert_eq!(sent_count.load(Ordering::Relaxed), 4);
@@ -230,8 +230,8 @@ mod tests {
         let flight = SingleFlight::new(WAIT_MAX);
         let sent_count = AtomicUsize::new(0);
         let started_at = tokio::time::Instant::now();
-        let requests =
-            (0..10).map(|caller| request(&flight, "/a", JoinOutcome::Private(caller), &sent_count));
+        let requests = (0..10)
+            .map(|caller| request(&flight, "/a", FlightResult::Private(caller), &sent_count));
         let responses = join_all(requests).await;
         assert_eq!(
             (responses, sent_count.load(Ordering::Relaxed)),
@@ -248,14 +248,14 @@ mod tests {
     async fn a_cancelled_request_does_not_block_the_next_caller() {
         let flight = SingleFlight::new(WAIT_MAX);
         let sent_count = AtomicUsize::new(0);
-        let hanging_send = async { std::future::pending::<JoinOutcome<usize, usize>>().await };
+        let hanging_send = async { std::future::pending::<FlightResult<usize, usize>>().await };
         tokio::select! {
             biased;
             _ = flight.run_or_join("/a", hanging_send) => panic!("the first request never ends"),
             response = async {
                 // The second caller gives up after a second, with the response 0. That ends the
                 // outer `select!`, which cancels the first caller's request.
-                let second_caller = request(&flight, "/a", JoinOutcome::Shared(7), &sent_count);
+                let second_caller = request(&flight, "/a", FlightResult::Shared(7), &sent_count);
                 tokio::select! {
                     response = second_caller => response,
                     () = tokio::time::sleep(Duration::from_secs(1)) => 0,
@@ -263,7 +263,7 @@ mod tests {
             } => assert_eq!(response, 0, "the second caller waits for the first"),
         }
         assert_eq!(
-            request(&flight, "/a", JoinOutcome::Shared(7), &sent_count).await,
+            request(&flight, "/a", FlightResult::Shared(7), &sent_count).await,
             7
         );
         assert!(flight.is_empty());
@@ -289,13 +289,13 @@ mod tests {
         let end_stall = Notify::new();
         let stalled = async {
             end_stall.notified().await;
-            JoinOutcome::<usize, usize>::Shared(1)
+            FlightResult::<usize, usize>::Shared(1)
         };
         let (first, second) = tokio::join!(flight.run_or_join("/a", stalled), async {
-            let response = request(&flight, "/a", JoinOutcome::Shared(2), &sent_count).await;
+            let response = request(&flight, "/a", FlightResult::Shared(2), &sent_count).await;
             end_stall.notify_one();
             response
         });
-        assert!(matches!(first, JoinOutcome::Shared(1)) && second == 2);
+        assert!(matches!(first, FlightResult::Shared(1)) && second == 2);
     }
 }

@@ -8,7 +8,7 @@ use std::num::NonZeroUsize;
 
 /// The log target of the debug lines that report that one of the [`Sizes`] was reached. They have a
 /// target of their own, so that a test can enable them without the other debug lines.
-pub const THRESHOLD_LOG_TARGET: &str = "darter_sizes";
+pub const LIMIT_REACHED_LOG_TARGET: &str = "darter_sizes";
 
 /// The thresholds and limits of one agent. All members of a cluster must have the same values.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -74,7 +74,7 @@ pub use inputs::{DEFAULT_CONFIG_FILE, env_variables};
 pub use names::HostNames;
 pub use problems::{ConfigLocation, Problem, Problems};
 pub use repositories::{KEPT_COPIES_MAX, RepositoryPolicies, RepositoryPolicy};
-pub use secret_values::{looks_like_secret, may_be_secret, shown_path};
+pub use secret_values::{looks_like_secret, may_be_secret_not_path, path_unless_secret};
 pub use types::{
     AdminConfig, CacheConfig, CredentialProviderPaths, EndpointsConfig, GossipConfig, HijackConfig,
     LimitsConfig, MirrorListener, NodeConfig, PeerConfig, ProxyConfig, Redacted, RegistryConfig,

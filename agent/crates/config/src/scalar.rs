@@ -164,7 +164,7 @@ pub(super) fn file(text: &str) -> ParseResult<PathBuf> {
 /// that may be the secret itself is refused here, unless a file of that name exists.
 pub(super) fn secret_file(text: &str) -> ParseResult<PathBuf> {
     let path = file(text)?;
-    if secret_values::may_be_secret(&path) {
+    if secret_values::may_be_secret_not_path(&path) {
         return Err(
             "no file has this name: give the path of the file, not its content. For a file that \
              does not exist yet, begin the path with ./"

@@ -25,7 +25,7 @@ pub fn looks_like_secret(text: &str) -> bool {
 /// Returns whether a value that should be a file's path could be a password, a token or a key. That
 /// includes a bare name such as `token`, unless such a file exists.
 #[must_use]
-pub fn may_be_secret(path: &Path) -> bool {
+pub fn may_be_secret_not_path(path: &Path) -> bool {
     let text = path.to_string_lossy();
     let has_extension = path
         .extension()
@@ -42,10 +42,10 @@ pub fn may_be_secret(path: &Path) -> bool {
     (!has_form_of_path || is_random_base64 || looks_like_secret(&text)) && !path.exists()
 }
 
-/// Returns a path for a message, or a description if it [may be a secret](may_be_secret).
+/// Returns a path for a message, or a description if it [may be a secret](may_be_secret_not_path).
 #[must_use]
-pub fn shown_path(path: &Path) -> String {
-    if may_be_secret(path) {
+pub fn path_unless_secret(path: &Path) -> String {
+    if may_be_secret_not_path(path) {
         "the given path (not shown, in case it is a secret)".to_owned()
     } else {
         path.display().to_string()
@@ -65,7 +65,10 @@ mod tests {
             "eyJhbGciOiJub25lIn0.eyJzdWIiOiJhIn0.c2lnbmF0dXJl",
             "/Qm9ndXMgc2VjcmV0IGZvciBhIHRlc3Qgb2YgdGhlIHJ1bGUu/Zm9vYmFyYmF6cXV",
         ] {
-            assert!(!shown_path(Path::new(secret)).contains(secret), "{secret}");
+            assert!(
+                !path_unless_secret(Path::new(secret)).contains(secret),
+                "{secret}"
+            );
         }
         for path in [
             "/missing/darter/secret",
@@ -74,7 +77,7 @@ mod tests {
             "ca.pem",
             "a/auth.json",
         ] {
-            assert_eq!(shown_path(Path::new(path)), path);
+            assert_eq!(path_unless_secret(Path::new(path)), path);
         }
     }
 }

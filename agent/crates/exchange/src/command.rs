@@ -106,7 +106,7 @@ impl CommandReport {
         for (member, response) in responses {
             match response {
                 MemberResponse::Replied(CommandReply::Done) => report.done_count += 1,
-                MemberResponse::Replied(CommandReply::NotHeld) => {}
+                MemberResponse::Replied(CommandReply::NotCached) => {}
                 MemberResponse::Replied(CommandReply::InUse) => {
                     report.members_using_task.push(member.peer_address)
                 }
@@ -262,12 +262,12 @@ impl Commander {
             .copied()
             .collect();
         let remove_on = |member: Member| async move {
-            // One reply sums up all tasks: `InUse` outranks `Done`, which outranks `NotHeld` (the
+            // One reply sums up all tasks: `InUse` outranks `Done`, which outranks `NotCached` (the
             // member has nothing of the task).
-            let mut outcome = CommandReply::NotHeld;
+            let mut outcome = CommandReply::NotCached;
             for &task in tasks {
                 match self.send_command(member, Command::Remove { task }).await {
-                    MemberResponse::Replied(CommandReply::NotHeld) => {}
+                    MemberResponse::Replied(CommandReply::NotCached) => {}
                     DONE if outcome == CommandReply::InUse => {}
                     MemberResponse::Replied(reply @ (CommandReply::Done | CommandReply::InUse)) => {
                         outcome = reply
@@ -315,7 +315,7 @@ async fn ask_each<F: Future>(
     ask: impl Fn(Member) -> F,
 ) -> Vec<(Member, F::Output)> {
     let request = |member| ask(member).map(move |response| (member, response));
-    let responses = members::ask_many(recipients.into_iter().map(request));
+    let responses = members::ask_concurrently(recipients.into_iter().map(request));
     responses.collect().await
 }
 
@@ -363,7 +363,7 @@ pub async fn remove(task: TaskId, pulls: &Arc<Pulls>) -> CommandReply {
     match tokio::task::spawn_blocking(move || pulls.remove_task_and_copies(task)).await {
         Ok(removals) if removals.contains(&Removal::InUse) => CommandReply::InUse,
         Ok(removals) if removals.contains(&Removal::Done) => CommandReply::Done,
-        Ok(_) => CommandReply::NotHeld,
+        Ok(_) => CommandReply::NotCached,
         // The blocking job has been cancelled because the agent is stopping, or has panicked.
         Err(_) => CommandReply::Failed,
     }

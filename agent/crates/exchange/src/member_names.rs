@@ -103,7 +103,7 @@ impl MemberNames {
             .members_to_ask()
             .into_iter()
             .map(|member| self.request_one(member));
-        members::ask_many(requests).collect::<()>().await;
+        members::ask_concurrently(requests).collect::<()>().await;
     }
 
     /// Drops the entries of departed members from `responses`, and those of requests that failed

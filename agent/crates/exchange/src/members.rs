@@ -91,7 +91,9 @@ pub async fn ask<T: DeserializeOwned>(
 }
 
 /// Runs `requests`, each of which asks one member, and yields the results as they come.
-pub fn ask_many<F: Future>(requests: impl IntoIterator<Item = F>) -> impl Stream<Item = F::Output> {
+pub fn ask_concurrently<F: Future>(
+    requests: impl IntoIterator<Item = F>,
+) -> impl Stream<Item = F::Output> {
     // The futures are collected first, because `requests` may contain closures that borrow from the
     // caller. A stream that kept those closures would not be `Send`.
     stream::iter(Vec::from_iter(requests)).buffer_unordered(CONCURRENT_MEMBERS_MAX)

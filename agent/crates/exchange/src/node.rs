@@ -225,7 +225,7 @@ impl<'a, T: Tracker + 'static> NodeLoop<'a, T> {
 
     async fn run(mut self, inputs: &mut NodeInputs) {
         self.handle_roster_change();
-        self.update_slots_metric();
+        self.update_upload_slots_metric();
         let mut timer = std::pin::pin!(tokio::time::sleep_until(self.node.next_deadline().into()));
         // Each iteration applies one event, and then executes all outputs that result from it.
         loop {
@@ -375,7 +375,7 @@ impl<'a, T: Tracker + 'static> NodeLoop<'a, T> {
                     pieces,
                 } => {
                     if let Some(pull) = self.pulls.get_mut(&task) {
-                        pull.send_have(&peers, &pieces);
+                        pull.announce_pieces(&peers, &pieces);
                     }
                 }
                 // Gossip carries only how many quarters of the blob this node has.

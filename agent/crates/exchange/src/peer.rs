@@ -78,7 +78,7 @@ pub struct OfferedTurn {
     /// Identifies the turn in the piece request.
     pub ticket: TurnTicket,
     /// The piece that the peer suggests.
-    pub suggested: Option<PieceIndex>,
+    pub suggested_piece: Option<PieceIndex>,
     /// The stream on which to request the next turn.
     pub turn_stream: TurnStream,
 }
@@ -131,12 +131,12 @@ async fn receive_turn(mut stream: PeerStream) -> Result<OfferedTurn, PeerError> 
             }) => {
                 return Ok(OfferedTurn {
                     ticket: TurnTicket(ticket),
-                    suggested,
+                    suggested_piece: suggested,
                     turn_stream: TurnStream(stream),
                 });
             }
             Some(TurnReply::Busy) => return Err(PeerError::Busy),
-            Some(TurnReply::NotHeld) => return Err(PeerError::PieceMissing),
+            Some(TurnReply::NotCached) => return Err(PeerError::PieceMissing),
             // The peer may send `Queued` any number of times: the `swarm` crate detects a silent
             // peer, and waiting costs nothing.
             Some(TurnReply::Queued) => {}
@@ -178,7 +178,7 @@ pub(crate) async fn fetch_pieces(
     let mut stream = if geometry.length() <= SMALL_BLOB_BYTES_MAX {
         transport.open(peer).await?
     } else {
-        transport.open_bulk(peer).await?
+        transport.open_for_piece(peer).await?
     };
     let transport_kind = stream.transport_kind();
     let pieces = request.pieces;
@@ -264,7 +264,7 @@ async fn receive_piece(
                 return Err(PeerError::InvalidResponse("wrong length"));
             }
             Some(PieceReply::Busy) => return Err(PeerError::Busy),
-            Some(PieceReply::NotHeld) => return Err(PeerError::PieceMissing),
+            Some(PieceReply::NotCached) => return Err(PeerError::PieceMissing),
             // The peer may repeat `Queued` until the deadline that the `swarm` crate has set for
             // the piece.
             Some(PieceReply::Queued) => {}

@@ -104,7 +104,7 @@ pub use self::account::{EndedPull, ReceivedBytes};
 pub use self::by_digest::is_per_upstream_copy_of;
 pub use self::error::PullError;
 pub use self::held_files::HeldDownload;
-pub(crate) use self::integrity::wrong_bytes::handle_notice;
+pub(crate) use self::integrity::wrong_bytes::handle_damage_notice;
 pub use self::integrity::wrong_bytes::{Evidence, check_resumption, report_wrong_bytes};
 pub use self::live::{PieceHolder, PullSnapshot};
 pub use self::names::TaskNames;

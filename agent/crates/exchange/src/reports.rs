@@ -93,7 +93,7 @@ impl MemberReports {
         let requests = latest_members.map(|(member, successor_deadline)| {
             self.ask_member_or_successor(member, successor_deadline)
         });
-        let replies: Vec<_> = members::ask_many(requests).collect().await;
+        let replies: Vec<_> = members::ask_concurrently(requests).collect().await;
         let replies: ReportReplies = replies.into_iter().flatten().collect();
         *last_collection = Some((Instant::now(), replies.clone()));
         replies
@@ -109,7 +109,7 @@ impl MemberReports {
             (member, reply)
         };
         let requests = roster.other_members.values().copied().map(ask);
-        members::ask_many(requests).collect().await
+        members::ask_concurrently(requests).collect().await
     }
 
     /// Asks all peers how many bytes they have received from other zones. A peer is missing from
@@ -122,7 +122,7 @@ impl MemberReports {
             Some((member.id, reply.into_reply()?))
         };
         let requests = roster.other_members.values().copied().map(ask);
-        let replies: Vec<_> = members::ask_many(requests).collect().await;
+        let replies: Vec<_> = members::ask_concurrently(requests).collect().await;
         replies.into_iter().flatten().collect()
     }
 
@@ -149,7 +149,7 @@ impl MemberReports {
 
     /// Waits until no successor is expected, but at most for `SUCCESSOR_WAIT_MAX`. Returns the
     /// roster as it is after the wait.
-    pub async fn wait_for_successors(&self) -> Arc<Roster> {
+    pub async fn roster_after_restarts(&self) -> Arc<Roster> {
         let next_departed_member = || {
             self.updated_departures()
                 .latest_member_by_address()

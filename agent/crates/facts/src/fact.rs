@@ -501,7 +501,7 @@ impl SentFacts {
     /// fact's value. This is for a sender whose clock could not be measured, and assumes that its
     /// clock is behind. If that is wrong, a withdrawal looks too new, which is safe because it can
     /// only deny access.
-    pub(crate) fn favour_withdrawals(&mut self, now: WallTime) {
+    pub(crate) fn shift_withdrawals_later(&mut self, now: WallTime) {
         for (_, fact) in &mut self.facts {
             if fact.withdrawn_at > fact.confirmed_at {
                 fact.withdrawn_at = fact.withdrawn_at.plus(now.since(self.sent_at));

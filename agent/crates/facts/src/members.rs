@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use darter_exchange::gossip::{Member, Roster};
-use darter_exchange::members::{self, ask_many};
+use darter_exchange::members::{self, ask_concurrently};
 use darter_swarm::rendezvous;
 use darter_swarm::wire::OpeningFrame;
 use darter_tracker::{Digest, TaskId};
@@ -148,7 +148,8 @@ impl MemberClient {
     where
         F: Future<Output = Option<T>>,
     {
-        let replies = ask_many(self.others().into_iter().map(ask)).take_until(sleep(wait_max));
+        let replies =
+            ask_concurrently(self.others().into_iter().map(ask)).take_until(sleep(wait_max));
         replies
             .collect::<Vec<_>>()
             .await

@@ -361,7 +361,7 @@ impl FactStore {
             let local_digests = list_local_digests().await;
             let is_on_node = |digest: &Digest| local_digests.contains(digest);
             lock(&self.exchange.table).expire_grants_of_absent_images(is_on_node, WallTime::now());
-            self.exchange.evict_if_full(is_on_node);
+            self.exchange.evict_if_over_limit(is_on_node);
             self.exchange.table_changed.notify_one();
         }
     }

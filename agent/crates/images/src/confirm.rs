@@ -20,7 +20,7 @@ use darter_facts::members::MemberClient;
 use darter_tracker::Digest;
 use tokio::time::{Instant, sleep};
 
-use crate::image::{Image, ImageContent, ImageName};
+use crate::image::{ContentDescriptor, Image, ImageName};
 use crate::inventory::Inventory;
 use crate::recorded;
 use crate::unseen::names_with_digests;
@@ -86,7 +86,7 @@ impl Confirmer {
 
     /// Returns the index's per-platform manifests that are *complete*: all their blobs are on this
     /// node. Returns an empty list unless containerd has the index.
-    pub async fn complete_platform_manifests(&self, index: ImageContent) -> Vec<Digest> {
+    pub async fn complete_platform_manifests(&self, index: ContentDescriptor) -> Vec<Digest> {
         let content = &self.inventory.content;
         let runtime_has_index = content.runtime_stored_at(index).await.is_some();
         if !runtime_has_index {
@@ -109,7 +109,7 @@ impl Confirmer {
 
     /// Returns one layer or configuration blob of the image whose manifest or index is `root`, if a
     /// platform of that image is complete on this node.
-    pub async fn any_blob_of_complete_image(&self, root: ImageContent) -> Option<Digest> {
+    pub async fn any_blob_of_complete_image(&self, root: ContentDescriptor) -> Option<Digest> {
         let is_in_repository = |_| true;
         let contents = self
             .inventory

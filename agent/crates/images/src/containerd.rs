@@ -18,11 +18,11 @@ use std::time::SystemTime;
 
 use prost::Message;
 
-pub(crate) use self::client::{RuntimeClient, RuntimeLease, SNAPSHOTTER};
+pub(crate) use self::client::{ContainerdLease, RuntimeClient, SNAPSHOTTER};
 use self::grpc::Channel;
 use self::types::{DescriptorMessage, Timestamp};
 pub use self::version::containerd_version;
-use crate::image::{ImageContent, ImageName};
+use crate::image::{ContentDescriptor, ImageName};
 use crate::manifest;
 
 /// containerd's record of one image name in one of its namespaces.
@@ -31,7 +31,7 @@ pub(crate) struct RuntimeImage {
     pub(crate) namespace: String,
     pub(crate) name: ImageName,
     /// The manifest or index that the name refers to.
-    pub(crate) root: ImageContent,
+    pub(crate) root: ContentDescriptor,
     pub(crate) created_at: SystemTime,
     pub(crate) updated_at: SystemTime,
 }
@@ -66,7 +66,7 @@ fn to_runtime_image(namespace: &str, image: ImageMessage) -> Option<RuntimeImage
         name: image.name.parse().ok()?,
         created_at: image.created_at?.into_system_time()?,
         updated_at: image.updated_at?.into_system_time()?,
-        root: ImageContent {
+        root: ContentDescriptor {
             digest: target.digest.parse().ok()?,
             length: target.size,
             manifest_type,

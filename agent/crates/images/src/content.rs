@@ -17,7 +17,7 @@ use darter_tracker::{Digest, TaskId};
 use futures_util::{StreamExt as _, stream};
 use tokio::time::{Instant, sleep};
 
-use crate::image::{CONTENTS_MAX, ImageContent, ManifestEntries};
+use crate::image::{CONTENTS_MAX, ContentDescriptor, ManifestEntries};
 use crate::manifest::{self, ImageManifest};
 
 /// The longest name of a platform, such as `linux/arm64/v8`. A longer name counts as absent.
@@ -32,12 +32,12 @@ const IMPORT_TIMEOUT: Duration = Duration::from_secs(20);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// The blobs of this node.
-pub(crate) struct ContentStore {
+pub(crate) struct NodeBlobs {
     store: Arc<Store>,
     runtime_blob_dir: Option<PathBuf>,
 }
 
-impl ContentStore {
+impl NodeBlobs {
     pub(crate) fn new(store: Arc<Store>, runtime_blob_dir: Option<PathBuf>) -> Self {
         Self {
             store,
@@ -55,9 +55,9 @@ impl ContentStore {
     /// it.
     pub(crate) async fn contents_of_complete_platforms(
         &self,
-        root: ImageContent,
-        is_in_repository: impl Fn(ImageContent) -> bool,
-    ) -> Option<Vec<ImageContent>> {
+        root: ContentDescriptor,
+        is_in_repository: impl Fn(ContentDescriptor) -> bool,
+    ) -> Option<Vec<ContentDescriptor>> {
         let mut contents = Vec::new();
         let mut seen = BTreeSet::new();
         let mut manifests = VecDeque::from([root]);
@@ -97,8 +97,8 @@ impl ContentStore {
     /// platform's name.
     pub(crate) async fn platform_manifests(
         &self,
-        root: ImageContent,
-    ) -> Vec<(ImageContent, String)> {
+        root: ContentDescriptor,
+    ) -> Vec<(ContentDescriptor, String)> {
         let bytes = self.read_manifest_or_config(root).await.unwrap_or_default();
         let named = index_entries(&bytes).filter_map(|(item, platform)| Some((item, platform?)));
         named.take(CONTENTS_MAX).collect()
@@ -110,7 +110,7 @@ impl ContentStore {
     pub(crate) async fn manifest_entries(
         &self,
         task: TaskId,
-        manifest: ImageContent,
+        manifest: ContentDescriptor,
     ) -> Option<ManifestEntries> {
         let kind = manifest.manifest_type?;
         let bytes = self.read_cached(task, manifest.length).await?;
@@ -135,7 +135,7 @@ impl ContentStore {
 
     /// Returns the digest of the manifest to which `root` refers as its `subject`, as a signature
     /// does.
-    pub(crate) async fn manifest_subject(&self, root: ImageContent) -> Option<Digest> {
+    pub(crate) async fn manifest_subject(&self, root: ContentDescriptor) -> Option<Digest> {
         let manifest = Manifest::parse(&self.read_manifest_or_config(root).await?).ok()?;
         manifest.subject?.digest.parse().ok()
     }
@@ -148,7 +148,7 @@ impl ContentStore {
     }
 
     /// Returns whether all of these manifests and blobs are complete on this node.
-    pub(crate) async fn has_all(&self, contents: &[ImageContent]) -> bool {
+    pub(crate) async fn has_all(&self, contents: &[ContentDescriptor]) -> bool {
         for item in contents {
             if !self.is_cached(*item) && self.runtime_file(*item).await.is_none() {
                 return false;
@@ -171,7 +171,7 @@ impl ContentStore {
     }
 
     /// Reads a manifest or an image's configuration blob, and verifies it.
-    pub(crate) async fn read_manifest_or_config(&self, item: ImageContent) -> Option<Vec<u8>> {
+    pub(crate) async fn read_manifest_or_config(&self, item: ContentDescriptor) -> Option<Vec<u8>> {
         if item.length > MANIFEST_BYTES_MAX as u64 {
             return None;
         }
@@ -202,7 +202,7 @@ impl ContentStore {
     /// Asks the cache to import the manifests and blobs that only the runtime has, ahead of the
     /// runtime's other blobs, so that peers can get them. Does not wait for those imports, and
     /// returns `true` only if none was needed. Content that this node lacks is ignored.
-    pub(crate) async fn is_imported_else_request(&self, contents: &[ImageContent]) -> bool {
+    pub(crate) async fn is_imported_else_request(&self, contents: &[ContentDescriptor]) -> bool {
         let mut is_all_imported = true;
         for item in contents {
             if !self.is_cached(*item) && self.runtime_file(*item).await.is_some() {
@@ -214,12 +214,12 @@ impl ContentStore {
     }
 
     /// Returns when the runtime stored a manifest or blob.
-    pub(crate) async fn runtime_stored_at(&self, item: ImageContent) -> Option<SystemTime> {
+    pub(crate) async fn runtime_stored_at(&self, item: ContentDescriptor) -> Option<SystemTime> {
         let file = tokio::fs::metadata(self.runtime_file(item).await?).await;
         file.ok()?.modified().ok()
     }
 
-    fn is_cached(&self, item: ImageContent) -> bool {
+    fn is_cached(&self, item: ContentDescriptor) -> bool {
         // A file without a digest has a task ID in the form of a SHA-512 digest. A manifest could
         // list that ID as a blob's digest, and must not gain access to the file that way.
         // `content()` returns the digest that a task's bytes must have, which is `None` for such a
@@ -250,7 +250,7 @@ impl ContentStore {
 
     /// Returns the path of `item` among the runtime's blobs, if a regular file of its length is
     /// there.
-    async fn runtime_file(&self, item: ImageContent) -> Option<PathBuf> {
+    async fn runtime_file(&self, item: ContentDescriptor) -> Option<PathBuf> {
         let path = self
             .runtime_blob_dir
             .as_ref()?
@@ -266,10 +266,10 @@ impl ContentStore {
 fn listed_blobs(
     kind: ManifestType,
     manifest: &[u8],
-    is_in_repository: impl Fn(ImageContent) -> bool,
-) -> Option<Vec<ImageContent>> {
+    is_in_repository: impl Fn(ContentDescriptor) -> bool,
+) -> Option<Vec<ContentDescriptor>> {
     let manifest = ImageManifest::parse(manifest::media_type(kind), manifest)?;
-    let blobs = manifest.blobs.iter().copied().map(ImageContent::from);
+    let blobs = manifest.blobs.iter().copied().map(ContentDescriptor::from);
     (!manifest.is_artifact || blobs.clone().all(is_in_repository)).then(|| blobs.collect())
 }
 
@@ -307,7 +307,9 @@ pub(crate) async fn open_without_upstream_once(
 
 /// Returns the manifests that an index lists, each with its platform's name if it has one. Entries
 /// of unknown types, and those whose `urls` say that they are stored elsewhere, are left out.
-pub fn index_entries(index: &[u8]) -> impl Iterator<Item = (ImageContent, Option<String>)> + use<> {
+pub fn index_entries(
+    index: &[u8],
+) -> impl Iterator<Item = (ContentDescriptor, Option<String>)> + use<> {
     Manifest::parse(index)
         .unwrap_or_default()
         .manifests
@@ -315,7 +317,7 @@ pub fn index_entries(index: &[u8]) -> impl Iterator<Item = (ImageContent, Option
         .filter(|entry| entry.urls.is_empty())
         .filter_map(|entry| {
             let manifest_type = Some(manifest::type_from_media_type(&entry.media_type?)?);
-            let item = ImageContent {
+            let item = ContentDescriptor {
                 digest: entry.digest.parse().ok()?,
                 length: entry.size,
                 manifest_type,
@@ -352,8 +354,8 @@ pub(crate) mod tests {
 
     use super::*;
 
-    /// Returns an empty `ContentStore` that uses `folder` as the runtime's blob directory.
-    pub(crate) fn content(folder: &Path) -> ContentStore {
+    /// Returns an empty `NodeBlobs` that uses `folder` as the runtime's blob directory.
+    pub(crate) fn content(folder: &Path) -> NodeBlobs {
         std::fs::create_dir(folder.join("sha256")).unwrap();
         let settings = StoreSettings {
             dir: folder.join("cache"),
@@ -368,18 +370,18 @@ pub(crate) mod tests {
             buffered_blob_bytes_min: 1 << 20,
             write_delay: Duration::ZERO,
         };
-        ContentStore::new(
+        NodeBlobs::new(
             Store::open(settings, Arc::default()).unwrap(),
             Some(folder.to_owned()),
         )
     }
 
-    pub(crate) async fn move_to_cache(content: &ContentStore, item: ImageContent) {
+    pub(crate) async fn move_to_cache(content: &NodeBlobs, item: ContentDescriptor) {
         move_to_task(content, item, item.digest_only_task()).await;
     }
 
     /// Moves `item` from the runtime's blobs into the cache, under `task`.
-    pub(crate) async fn move_to_task(content: &ContentStore, item: ImageContent, task: TaskId) {
+    pub(crate) async fn move_to_task(content: &NodeBlobs, item: ContentDescriptor, task: TaskId) {
         let file = content.runtime_file(item).await.unwrap();
         let bytes = HashedBytes::hash_inline(std::fs::read(&file).unwrap().into());
         std::fs::remove_file(file).unwrap();
@@ -398,11 +400,11 @@ pub(crate) mod tests {
         folder: &Path,
         value: &Value,
         manifest_type: Option<ManifestType>,
-    ) -> ImageContent {
+    ) -> ContentDescriptor {
         let text = value.to_string();
         let digest = sha256(&text);
         std::fs::write(folder.join("sha256").join(digest.hex()), &text).unwrap();
-        ImageContent {
+        ContentDescriptor {
             digest,
             length: text.len() as u64,
             manifest_type,
@@ -410,14 +412,14 @@ pub(crate) mod tests {
     }
 
     /// Returns the manifest of an image whose only blob is this layer.
-    pub(crate) fn image(layer: ImageContent) -> Value {
+    pub(crate) fn image(layer: ContentDescriptor) -> Value {
         let kind = darter_common::image::OCI_CONFIG;
         let config = json!({"mediaType": kind, "digest": sha256("").to_string()});
         json!({"config": config, "layers": [entry(layer)]})
     }
 
     /// Returns the descriptor with which a manifest or an index lists `item`.
-    pub(crate) fn entry(item: ImageContent) -> Value {
+    pub(crate) fn entry(item: ContentDescriptor) -> Value {
         json!({"mediaType": OCI_MANIFEST, "digest": item.digest.to_string(), "size": item.length})
     }
 

@@ -15,8 +15,8 @@ use darter_facts::store::trusted_image_repository;
 use darter_tracker::TaskId;
 use futures_util::TryStreamExt as _;
 
-use crate::content::{self, ContentStore};
-use crate::image::{ImageContent, ImageName};
+use crate::content::{self, NodeBlobs};
+use crate::image::{ContentDescriptor, ImageName};
 
 /// A copy of a blob whose bytes come from another repository, or from the runtime's store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -35,7 +35,7 @@ pub struct OtherCopy {
 
 /// The copies of blobs, on this node and its peers.
 pub struct BlobCopies<'a> {
-    pub(crate) content_store: &'a ContentStore,
+    pub(crate) content_store: &'a NodeBlobs,
     pub(crate) facts: &'a FactStore,
     pub(crate) pulls: &'a Arc<Pulls>,
 }
@@ -62,7 +62,7 @@ impl BlobCopies<'_> {
     pub async fn outside_repository(
         &self,
         repository: &Scope,
-        content: ImageContent,
+        content: ContentDescriptor,
     ) -> Vec<OtherCopy> {
         // Trusted registries and the runtime's blobs use the task that the digest alone names.
         let digest_only_task = content.digest_only_task();
@@ -99,7 +99,7 @@ impl BlobCopies<'_> {
 
     /// Returns each repository that is known to have `content`, paired with each task from which
     /// the repository's clients may read it.
-    fn tasks_in_repositories(&self, content: ImageContent) -> Vec<(Scope, TaskId)> {
+    fn tasks_in_repositories(&self, content: ContentDescriptor) -> Vec<(Scope, TaskId)> {
         let digest = content.digest;
         // Only a manifest has a `manifest_type`.
         let content_subject = match content.manifest_type {
@@ -150,7 +150,7 @@ impl BlobCopies<'_> {
         let Some(top_manifest) = self.facts.get(repository, &subject).manifest() else {
             return Vec::new();
         };
-        let top_manifest = ImageContent::from(top_manifest);
+        let top_manifest = ContentDescriptor::from(top_manifest);
         let mut manifests = vec![top_manifest];
         // If the top manifest is an index, the manifests that it lists are added. `repository_task`
         // returns `None` only for a SHA-512 digest.
@@ -164,7 +164,7 @@ impl BlobCopies<'_> {
             let entries = entries.map(|(entry, _platform)| entry);
             manifests.extend(entries.filter(|entry| entry.manifest_type.is_some()));
         }
-        let task_and_length_if_complete = |manifest: ImageContent| {
+        let task_and_length_if_complete = |manifest: ContentDescriptor| {
             let task = possession::repository_task(repository, manifest.digest)?;
             self.is_complete(task, manifest.length)
                 .then_some((task, manifest.length))

@@ -17,8 +17,8 @@ use darter_exchange::gossip::Member;
 use darter_facts::members::MemberClient;
 use darter_tracker::{NodeId, TaskId};
 
-use crate::content::ContentStore;
-use crate::image::{ImageContent, ManifestEntries, TaskFingerprint};
+use crate::content::NodeBlobs;
+use crate::image::{ContentDescriptor, ManifestEntries, TaskFingerprint};
 use crate::members::{ImageRequest, request_items};
 
 /// How long members may take to reply.
@@ -55,7 +55,7 @@ pub(crate) struct Holdings {
 
 impl Holdings {
     /// Asks all members for their tasks.
-    pub(crate) async fn collect(content: &ContentStore, members: &MemberClient) -> Self {
+    pub(crate) async fn collect(content: &NodeBlobs, members: &MemberClient) -> Self {
         let holdings = Mutex::new(Self::default());
         lock(&holdings).add(None, own_fingerprints(content));
         let holdings_ref = &holdings;
@@ -96,11 +96,12 @@ impl Holdings {
     /// if a member that is asked does not reply.
     pub(crate) async fn read_manifests(
         &mut self,
-        content: &ContentStore,
+        content: &NodeBlobs,
         members: &MemberClient,
-        manifests: BTreeMap<TaskId, ImageContent>,
+        manifests: BTreeMap<TaskId, ContentDescriptor>,
     ) -> BTreeMap<TaskId, ManifestEntries> {
-        let mut by_holder: BTreeMap<Option<NodeId>, Vec<(TaskId, ImageContent)>> = BTreeMap::new();
+        let mut by_holder: BTreeMap<Option<NodeId>, Vec<(TaskId, ContentDescriptor)>> =
+            BTreeMap::new();
         for (rotation, (task, manifest)) in manifests.into_iter().enumerate() {
             if let Some(holder) = self.choose_holder(&task, rotation) {
                 by_holder.entry(holder).or_default().push((task, manifest));
@@ -147,7 +148,7 @@ impl Holdings {
 }
 
 /// Returns the fingerprints of this node's complete tasks, in groups that fit into a frame.
-pub(crate) fn own_fingerprints(content: &ContentStore) -> Vec<Vec<TaskFingerprint>> {
+pub(crate) fn own_fingerprints(content: &NodeBlobs) -> Vec<Vec<TaskFingerprint>> {
     let tasks = content.complete_tasks();
     let frame = |tasks: &[TaskId]| tasks.iter().map(TaskFingerprint::of).collect();
     let frames = tasks.chunks(FINGERPRINTS_PER_FRAME_MAX).take(FRAMES_MAX);
@@ -156,8 +157,8 @@ pub(crate) fn own_fingerprints(content: &ContentStore) -> Vec<Vec<TaskFingerprin
 
 /// Returns the entries of each of `manifests` that is complete on this node.
 pub(crate) async fn read_own_manifests(
-    content: &ContentStore,
-    manifests: Vec<(TaskId, ImageContent)>,
+    content: &NodeBlobs,
+    manifests: Vec<(TaskId, ContentDescriptor)>,
 ) -> Vec<(TaskId, ManifestEntries)> {
     let mut found = Vec::new();
     for (task, manifest) in manifests {

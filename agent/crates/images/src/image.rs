@@ -15,7 +15,7 @@ pub(crate) const CONTENTS_MAX: usize = 1024;
 
 /// A manifest or a blob of an image.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ImageContent {
+pub struct ContentDescriptor {
     /// Its digest.
     pub digest: Digest,
     /// Its length in bytes.
@@ -25,7 +25,7 @@ pub struct ImageContent {
     pub manifest_type: Option<ManifestType>,
 }
 
-impl ImageContent {
+impl ContentDescriptor {
     /// Returns the task that is named by this content's digest alone. Content from an untrusted
     /// registry is instead shared under a separate task for each repository.
     #[must_use]
@@ -44,7 +44,7 @@ impl ImageContent {
     }
 }
 
-impl From<ResolvedTag> for ImageContent {
+impl From<ResolvedTag> for ContentDescriptor {
     fn from(resolved: ResolvedTag) -> Self {
         Self {
             digest: resolved.digest,
@@ -56,7 +56,7 @@ impl From<ResolvedTag> for ImageContent {
 
 /// What a manifest lists: an image's blobs, or an index's manifests with the names of their
 /// platforms.
-pub(crate) type ManifestEntries = Vec<(ImageContent, Option<String>)>;
+pub(crate) type ManifestEntries = Vec<(ContentDescriptor, Option<String>)>;
 
 /// A short hash of a task's ID. With these, a message lists a thousand tasks in 8 kB.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -88,12 +88,12 @@ pub(crate) struct Image {
     pub(crate) named_at: SystemTime,
     /// Its manifests and blobs, starting with the *root*: the manifest or index that the name
     /// points to.
-    pub(crate) contents: Vec<ImageContent>,
+    pub(crate) contents: Vec<ContentDescriptor>,
 }
 
 impl Image {
     /// Returns the root, or `None` if the image has no contents.
-    pub(crate) fn root(&self) -> Option<ImageContent> {
+    pub(crate) fn root(&self) -> Option<ContentDescriptor> {
         self.contents.first().copied()
     }
 
@@ -107,7 +107,7 @@ impl Image {
 
     /// Returns the manifest or blob that `name` refers to. A digest matches only within the image's
     /// repository.
-    pub(crate) fn resolve(&self, name: &ImageName) -> Option<ImageContent> {
+    pub(crate) fn resolve(&self, name: &ImageName) -> Option<ContentDescriptor> {
         match name.digest() {
             _ if name.qualified_repository() != self.name.qualified_repository() => None,
             Some(digest) => self
@@ -178,7 +178,7 @@ mod tests {
 
     #[test]
     fn a_digest_matches_only_in_its_repository() {
-        let contents = [1, 2].map(|byte| ImageContent {
+        let contents = [1, 2].map(|byte| ContentDescriptor {
             digest: Digest::Sha256([byte; 32]),
             length: 1,
             manifest_type: None,

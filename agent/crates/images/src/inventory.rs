@@ -22,8 +22,8 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::containerd::{self, RuntimeImage};
-use crate::content::ContentStore;
-use crate::image::{Image, ImageContent, ImageName, ImageSummary, IsKeptByPlatform};
+use crate::content::NodeBlobs;
+use crate::image::{ContentDescriptor, Image, ImageName, ImageSummary, IsKeptByPlatform};
 use crate::listed;
 use crate::naming::{ImageRecord, NamingTimes};
 use crate::recorded;
@@ -65,7 +65,7 @@ struct RuntimeListing {
 
 /// The images of this node.
 pub(crate) struct Inventory {
-    pub(crate) content: ContentStore,
+    pub(crate) content: NodeBlobs,
     containerd_socket: Option<PathBuf>,
     runtime_listing: tokio::sync::Mutex<RuntimeListing>,
     /// containerd's images as the pod's init container has listed them. It is empty if the agent
@@ -81,7 +81,7 @@ pub(crate) struct Inventory {
 
 impl Inventory {
     pub(crate) fn new(
-        content: ContentStore,
+        content: NodeBlobs,
         facts: Arc<FactStore>,
         containerd_socket: Option<PathBuf>,
         cache_dir: &Path,
@@ -108,7 +108,7 @@ impl Inventory {
         }
     }
 
-    pub(crate) fn set_kept(&self, images: Vec<Image>) {
+    pub(crate) fn set_kept_images(&self, images: Vec<Image>) {
         *lock(&self.kept) = images;
     }
 
@@ -242,7 +242,7 @@ impl Inventory {
         for record in records {
             // Every entry of containerd's own images counts. `Self::images` explains why the
             // entries of other images are checked.
-            let is_in_repository = |_: ImageContent| true;
+            let is_in_repository = |_: ContentDescriptor| true;
             let contents = self
                 .content
                 .contents_of_complete_platforms(record.root, is_in_repository)
@@ -272,7 +272,7 @@ impl Inventory {
         };
         let runtime_records = self.runtime_records(&is_wanted).await.into_iter();
         let fact_records = recorded::manifests(&self.facts, &is_repository_wanted);
-        let served_manifests: BTreeMap<ImageName, ImageContent> = fact_records
+        let served_manifests: BTreeMap<ImageName, ContentDescriptor> = fact_records
             .iter()
             .map(|record| (record.name.clone(), record.root))
             .collect();
@@ -305,14 +305,16 @@ impl Inventory {
             // A listed manifest must also have been served with the media type that its entry
             // claims. A registry checks that a manifest's layers are in the repository only if it
             // treats that manifest as an image.
-            let is_in_repository = |item: ImageContent| match served_manifests
+            let is_in_repository = |item: ContentDescriptor| match served_manifests
                 .get(&name.with_digest(item.digest))
             {
                 _ if is_from_runtime => true,
                 // Only a blob has no manifest type.
-                _ if item.manifest_type.is_none() => {
-                    recorded::had_blob(&self.facts, name.qualified_repository(), item.digest)
-                }
+                _ if item.manifest_type.is_none() => recorded::repository_had_blob(
+                    &self.facts,
+                    name.qualified_repository(),
+                    item.digest,
+                ),
                 served => served.is_some_and(|served| served.manifest_type == item.manifest_type),
             };
             if let Some(contents) = self

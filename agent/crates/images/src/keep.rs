@@ -30,7 +30,7 @@ use darter_store::Store;
 use futures_util::future::join_all;
 use tokio::time::{Instant, sleep};
 
-use crate::image::{Image, ImageContent, ImageName, KeepOrder};
+use crate::image::{ContentDescriptor, Image, ImageName, KeepOrder};
 use crate::inventory::Inventory;
 use crate::members::{KeepReply, request_keep};
 use crate::recorded;
@@ -126,7 +126,7 @@ impl Keeper {
         let mut ledger = KeepLedger::read(store.path());
         ledger.apply_rules(|name| repositories.policy(name.qualified_repository()).kept_copies);
         store.replace_kept_image_pins(ledger.blobs().into_keys().collect());
-        inventory.set_kept(ledger.images());
+        inventory.set_kept_images(ledger.images());
         Self {
             repositories,
             inventory,
@@ -421,7 +421,7 @@ impl Keeper {
 
     /// Pulls a manifest or a blob, and writes it to this node's cache. Returns whether that has
     /// succeeded.
-    async fn fetch(&self, item: ImageContent) -> bool {
+    async fn fetch(&self, item: ContentDescriptor) -> bool {
         let task = item.digest_only_task();
         // A copy in the runtime's store is not enough, because the runtimes of all nodes may delete
         // an image at the same moment.
@@ -446,7 +446,7 @@ impl Keeper {
         if next_ledger == *ledger {
             return;
         }
-        self.inventory.set_kept(next_ledger.images());
+        self.inventory.set_kept_images(next_ledger.images());
         *ledger = next_ledger;
         if let Err(error) = ledger.write(self.store.path()).await {
             tracing::warn!(

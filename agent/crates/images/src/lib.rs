@@ -59,7 +59,7 @@ use darter_common::lock::lock;
 use darter_common::metrics::{DownUpstream, Metrics};
 use darter_config::{Config, RepositoryPolicies};
 use darter_exchange::gossip::{Member, Roster};
-use darter_exchange::members::ask_many;
+use darter_exchange::members::ask_concurrently;
 use darter_exchange::pull::{BlobStream, PullError, Pulls};
 use darter_facts::FactStore;
 use darter_facts::members::MemberClient;
@@ -74,13 +74,13 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 
 pub use containerd::{containerd_version, cri};
-use content::ContentStore;
+use content::NodeBlobs;
 pub use content::index_entries;
 pub use copies::{BlobCopies, OtherCopy};
 use forecast::kept::KeptImagesCheck;
 pub use forecast::{Audience, OfflineGap, OutageForecast, PullRoute, PullRoutes};
 use image::Image;
-pub use image::{ImageContent, ImageName, NameError};
+pub use image::{ContentDescriptor, ImageName, NameError};
 use inventory::Inventory;
 pub use keep::KeepError;
 use keep::Keeper;
@@ -125,7 +125,7 @@ impl Images {
         metrics: Arc<Metrics>,
         peers: Option<(Transport, watch::Receiver<Arc<Roster>>)>,
     ) -> Arc<Self> {
-        let content = ContentStore::new(store.clone(), config.cache.runtime_blobs_dir.clone());
+        let content = NodeBlobs::new(store.clone(), config.cache.runtime_blobs_dir.clone());
         let runtime_socket = config.cache.runtime_socket.clone();
         let members = MemberClient::new(peers);
         let cache_directory = &config.cache.dir;
@@ -249,7 +249,7 @@ impl Images {
     pub async fn share_facts(&self, name: &ImageName, members: Vec<Member>) {
         if let Some(image) = self.inventory.find_by_exact_name(name).await {
             let send_to = |member| recorded::send_facts_to(self.facts(), member, &image);
-            ask_many(members.into_iter().map(send_to))
+            ask_concurrently(members.into_iter().map(send_to))
                 .collect::<()>()
                 .await;
         }
@@ -267,7 +267,7 @@ impl Images {
     pub async fn search_cluster(
         &self,
         name: &ImageName,
-    ) -> Option<(ImageContent, std::time::SystemTime)> {
+    ) -> Option<(ContentDescriptor, std::time::SystemTime)> {
         let image = self.search.find_and_record(name).await?;
         self.record_names(&image);
         Some((image.resolve(name)?, image.named_at))
@@ -279,14 +279,14 @@ impl Images {
         if let Some(root) = image.root() {
             let names = self.pulls.image_names();
             names.record_image(root.digest, &image.name.to_string());
-            names.record_entries(root.digest, image.contents.iter().map(|item| item.digest));
+            names.record_listed_digests(root.digest, image.contents.iter().map(|item| item.digest));
         }
     }
 
     /// Looks up the digest in `name` among the images that searches have found within the last
     /// minute, without querying any node.
     #[must_use]
-    pub fn recently_found(&self, name: &ImageName) -> Option<ImageContent> {
+    pub fn recently_found(&self, name: &ImageName) -> Option<ContentDescriptor> {
         self.search.recently_found(name)
     }
 
@@ -297,7 +297,7 @@ impl Images {
     /// [`PullError`].
     pub async fn open(
         &self,
-        item: ImageContent,
+        item: ContentDescriptor,
         range: Range<u64>,
     ) -> Result<BlobStream, PullError> {
         content::open_without_upstream(&self.pulls, item.digest_only_task(), item.length, range)
@@ -384,7 +384,7 @@ impl Images {
             let facts = self.facts();
             tokio::join!(
                 self.keeper.run(),
-                self.rollouts.announce_runtime_pulls(),
+                self.rollouts.announce_images_being_pulled(),
                 self.unpacker.run(&self.rollouts),
                 facts.run_publish_loop(),
                 facts.keys().save_and_share_former_keys(&self.members),

@@ -15,7 +15,7 @@ use darter_common::image::{
 use darter_swarm::tags::ManifestType;
 use darter_tracker::Digest;
 
-use crate::image::ImageContent;
+use crate::image::ContentDescriptor;
 
 /// The supported manifest media types. No other content is treated as a manifest (S27).
 pub const MANIFEST_TYPES: [(&str, ManifestType); 4] = [
@@ -56,7 +56,7 @@ pub struct Descriptor {
     pub size: u64,
 }
 
-impl From<Descriptor> for ImageContent {
+impl From<Descriptor> for ContentDescriptor {
     fn from(blob: Descriptor) -> Self {
         Self {
             digest: blob.digest,

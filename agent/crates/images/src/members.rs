@@ -27,7 +27,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
-use crate::image::{Image, ImageContent, ImageCopy, ImageName, IsKeptByPlatform, KeepOrder};
+use crate::image::{ContentDescriptor, Image, ImageCopy, ImageName, IsKeptByPlatform, KeepOrder};
 use crate::plan::{UnpackPlan, UnpackState};
 
 /// Maximum number of items, such as images, that are read from one member's list. The rest of its
@@ -97,7 +97,7 @@ pub(crate) enum ImageRequest {
     ListTasks,
     /// Has the receiver read the manifests in these tasks. The reply is a
     /// `Some((TaskId, ManifestEntries))` for each that it has, then `None`.
-    ReadManifests(Vec<(TaskId, ImageContent)>),
+    ReadManifests(Vec<(TaskId, ContentDescriptor)>),
 }
 
 /// A member's reply to a [`KeepOrder`].

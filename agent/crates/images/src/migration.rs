@@ -19,13 +19,13 @@ use darter_facts::fact::{Fact, FactValue, Subject};
 use darter_facts::store::{FactStore, ScopedFacts, trusted_image_repository};
 use darter_tracker::Digest;
 
-use crate::content::ContentStore;
-use crate::image::ImageContent;
+use crate::content::NodeBlobs;
+use crate::image::ContentDescriptor;
 use crate::manifest::{ImageManifest, media_type};
 
 /// Erases the facts that put a blob in a repository, if they may be false claims. Call this before
 /// any fact is used.
-pub(crate) async fn forget_unchecked_blob_claims(fact_store: &FactStore, content: &ContentStore) {
+pub(crate) async fn forget_unchecked_blob_claims(fact_store: &FactStore, content: &NodeBlobs) {
     if !fact_store.needs_migration() {
         return;
     }
@@ -68,9 +68,9 @@ pub(crate) async fn forget_unchecked_blob_claims(fact_store: &FactStore, content
 }
 
 /// Returns the blobs that a repository's facts record, including those that have been withdrawn.
-fn recorded_blobs(facts: &BTreeMap<Subject, Fact>) -> Vec<ImageContent> {
+fn recorded_blobs(facts: &BTreeMap<Subject, Fact>) -> Vec<ContentDescriptor> {
     let blob = |(subject, fact): (&Subject, &Fact)| match (subject, fact.last_value.as_ref()?) {
-        (Subject::Blob(_), &FactValue::Blob(digest, length)) => Some(ImageContent {
+        (Subject::Blob(_), &FactValue::Blob(digest, length)) => Some(ContentDescriptor {
             digest,
             length,
             manifest_type: None,
@@ -89,13 +89,13 @@ struct ListedBlobs {
     in_runtime_manifests: BTreeSet<Digest>,
 }
 
-async fn listed_blobs(facts: &BTreeMap<Subject, Fact>, content: &ContentStore) -> ListedBlobs {
+async fn listed_blobs(facts: &BTreeMap<Subject, Fact>, content: &NodeBlobs) -> ListedBlobs {
     let mut listed = ListedBlobs::default();
     for (subject, fact) in facts {
         if let (Subject::Manifest(_), Some(FactValue::Manifest(resolved))) =
             (subject, &fact.last_value)
             && let Some(body) = content
-                .read_manifest_or_config(ImageContent::from(*resolved))
+                .read_manifest_or_config(ContentDescriptor::from(*resolved))
                 .await
             && let Some(manifest) = ImageManifest::parse(media_type(resolved.media_type), &body)
         {
@@ -104,7 +104,7 @@ async fn listed_blobs(facts: &BTreeMap<Subject, Fact>, content: &ContentStore) -
                 .checked_on_push
                 .extend(checked.map(|blob| blob.digest));
             if content
-                .runtime_stored_at(ImageContent::from(*resolved))
+                .runtime_stored_at(ContentDescriptor::from(*resolved))
                 .await
                 .is_some()
             {

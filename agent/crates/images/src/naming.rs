@@ -17,7 +17,7 @@ use darter_tracker::Digest;
 use serde::{Deserialize, Serialize};
 
 use crate::containerd::RuntimeImage;
-use crate::image::{ImageContent, ImageName};
+use crate::image::{ContentDescriptor, ImageName};
 
 const FILE: SavedFile = SavedFile {
     name: "named",
@@ -31,7 +31,7 @@ pub(crate) struct ImageRecord {
     /// When the name got its target.
     pub(crate) named_at: SystemTime,
     /// The target.
-    pub(crate) root: ImageContent,
+    pub(crate) root: ContentDescriptor,
 }
 
 /// The target of each name in containerd's last list of images, and since when the name has had
@@ -54,7 +54,7 @@ impl NamingTimes {
     pub(crate) async fn assign_times<F: Future<Output = Option<SystemTime>>>(
         &mut self,
         images: Vec<RuntimeImage>,
-        stored_at: impl Fn(ImageContent) -> F,
+        stored_at: impl Fn(ContentDescriptor) -> F,
     ) -> Vec<ImageRecord> {
         let mut targets = BTreeMap::new();
         let mut records = Vec::new();
@@ -114,7 +114,7 @@ mod tests {
         let image = RuntimeImage {
             namespace: "k8s.io".to_owned(),
             name: "registry.example/team/app:1".parse().unwrap(),
-            root: ImageContent {
+            root: ContentDescriptor {
                 digest: Digest::Sha256([target; 32]),
                 length: 1,
                 manifest_type: None,

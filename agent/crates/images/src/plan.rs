@@ -247,7 +247,7 @@ impl UnpackPlan {
     /// Returns whether the image is for this node's platform. containerd also runs an image that
     /// names no platform, such as one that `crane append` builds without a base image. An image for
     /// a variant other than the default, such as `amd64/v3`, counts as another platform's.
-    pub(crate) fn is_native(&self) -> bool {
+    pub(crate) fn is_for_own_platform(&self) -> bool {
         match self.platform.split_once('/') {
             Some(("linux" | "", architecture)) => ["", own_architecture()].contains(&architecture),
             _ => false,
@@ -394,7 +394,7 @@ mod tests {
                 config["architecture"] = architecture.into();
             });
             assert_eq!(
-                planned.unwrap().is_native(),
+                planned.unwrap().is_for_own_platform(),
                 is_native,
                 "{os}/{architecture}"
             );

@@ -19,7 +19,7 @@ use darter_tracker::{Digest, TaskId};
 
 use crate::forecast::PullRoutes;
 use crate::holdings::{Holdings, NodeOrSelfSet};
-use crate::image::{ImageContent, ImageName, ManifestEntries};
+use crate::image::{ContentDescriptor, ImageName, ManifestEntries};
 
 /// How long a tag whose manifest no node has stays in the list of images, counted from the tag's
 /// last pull. Facts last for months, so without this limit the tags of old builds would crowd out
@@ -116,7 +116,7 @@ fn name_at_server(scope: &Scope) -> Option<ImageName> {
 }
 
 /// Returns the manifest that a fact names, even if the registry has since withdrawn it.
-fn manifest_of(fact: &Fact) -> Option<ImageContent> {
+fn manifest_of(fact: &Fact) -> Option<ContentDescriptor> {
     match fact.last_value {
         Some(FactValue::Manifest(resolved)) => Some(resolved.into()),
         _ => None,
@@ -125,7 +125,7 @@ fn manifest_of(fact: &Fact) -> Option<ImageContent> {
 
 impl PulledRepository {
     /// Returns the repository's manifests, each with the task in which it is stored.
-    pub(crate) fn manifests(&self) -> impl Iterator<Item = (TaskId, ImageContent)> {
+    pub(crate) fn manifests(&self) -> impl Iterator<Item = (TaskId, ContentDescriptor)> {
         let manifests = self.facts.values().filter_map(manifest_of);
         manifests.filter_map(|manifest| Some((self.repository_task(manifest.digest)?, manifest)))
     }
@@ -168,7 +168,7 @@ impl PulledRepository {
     fn locate(
         &self,
         name: ImageName,
-        root: ImageContent,
+        root: ContentDescriptor,
         holdings: &Holdings,
         entries: &BTreeMap<TaskId, ManifestEntries>,
     ) -> PulledImage {
@@ -192,7 +192,8 @@ impl PulledRepository {
                 image.platforms.insert(manifest.digest, platform);
             }
             let blobs = blobs.iter().map(|(blob, _)| *blob);
-            let contents: Vec<ImageContent> = [root, manifest].into_iter().chain(blobs).collect();
+            let contents: Vec<ContentDescriptor> =
+                [root, manifest].into_iter().chain(blobs).collect();
             lengths.extend(contents.iter().map(|item| (item.digest, item.length)));
             let holders = contents
                 .iter()
@@ -218,7 +219,7 @@ impl PulledRepository {
     /// these are its entries that the registry has served. Otherwise `root` is the only one.
     fn platform_manifests(
         &self,
-        root: ImageContent,
+        root: ContentDescriptor,
         entries: &BTreeMap<TaskId, ManifestEntries>,
     ) -> ManifestEntries {
         if !is_index(root) {
@@ -240,14 +241,14 @@ impl PulledRepository {
     /// Returns what a manifest lists, or `None` if no node has the manifest.
     fn entries_of<'a>(
         &self,
-        manifest: ImageContent,
+        manifest: ContentDescriptor,
         entries: &'a BTreeMap<TaskId, ManifestEntries>,
     ) -> Option<&'a ManifestEntries> {
         entries.get(&self.repository_task(manifest.digest)?)
     }
 
     /// Returns the tasks from which the proxy would serve a manifest or blob in an outage.
-    fn tasks(&self, item: ImageContent) -> Vec<TaskId> {
+    fn tasks(&self, item: ContentDescriptor) -> Vec<TaskId> {
         let is_blob = item.manifest_type.is_none();
         match self.facts.get(&Subject::possession(item.digest)) {
             // A proof of possession lets the repository be served from the tasks in which other
@@ -271,7 +272,7 @@ impl PulledRepository {
     }
 }
 
-fn is_index(manifest: ImageContent) -> bool {
+fn is_index(manifest: ContentDescriptor) -> bool {
     manifest.manifest_type.is_some_and(|kind| kind.is_index())
 }
 

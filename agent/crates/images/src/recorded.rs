@@ -9,7 +9,7 @@ use darter_facts::store::{FactStore, trusted_image_repository};
 use darter_swarm::tags::ResolvedTag;
 use darter_tracker::Digest;
 
-use crate::image::{Image, ImageContent, ImageName};
+use crate::image::{ContentDescriptor, Image, ImageName};
 use crate::naming::ImageRecord;
 
 /// Returns a record for each tag and each manifest digest that has a fact. Only the repositories of
@@ -53,7 +53,11 @@ pub(crate) fn manifests(
 
 /// Returns whether a fact says that `repository` has or once had the blob. `repository` is spelled
 /// as in image names, such as `docker.io/library/alpine`.
-pub(crate) fn had_blob(fact_store: &FactStore, repository: &str, digest: Digest) -> bool {
+pub(crate) fn repository_had_blob(
+    fact_store: &FactStore,
+    repository: &str,
+    digest: Digest,
+) -> bool {
     fact_store.read_all(|scopes| {
         scopes
             .values()
@@ -92,7 +96,7 @@ pub(crate) fn record_shared_image(fact_store: &FactStore, image: &Image) {
     let top_manifest: Option<ResolvedTag> = image
         .contents
         .first()
-        .and_then(ImageContent::to_resolved_tag);
+        .and_then(ContentDescriptor::to_resolved_tag);
     if let Some((tag, manifest)) = image.name.tag().zip(top_manifest) {
         record(Subject::Tag(tag.to_owned()), FactValue::Manifest(manifest));
     }

@@ -14,7 +14,7 @@ use darter_common::single_flight::SingleFlight;
 use darter_facts::members::MemberClient;
 use tokio::time::timeout;
 
-use crate::image::{Image, ImageContent, ImageName};
+use crate::image::{ContentDescriptor, Image, ImageName};
 use crate::inventory::Inventory;
 use crate::members::{ImageRequest, request_image};
 use crate::recorded;
@@ -84,7 +84,7 @@ impl ImageSearch {
 
     /// Looks for the manifest or blob with the digest in `name` among the images that were recently
     /// found. Returns `None` if `name` has no digest, because a tag always needs a search.
-    pub(crate) fn recently_found(&self, name: &ImageName) -> Option<ImageContent> {
+    pub(crate) fn recently_found(&self, name: &ImageName) -> Option<ContentDescriptor> {
         name.digest()?;
         self.found.find_map(|image| image.resolve(name))
     }

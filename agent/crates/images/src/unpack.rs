@@ -118,7 +118,7 @@ impl Unpacker {
         };
         // The plan may come from another member, so `steps` also validates it.
         let steps = match plan.steps() {
-            Ok(_) if !plan.is_native() => return UnpackState::OtherPlatform,
+            Ok(_) if !plan.is_for_own_platform() => return UnpackState::OtherPlatform,
             Ok(steps) => steps,
             Err(error) => return UnpackState::Skipped(error.to_string()),
         };
@@ -191,7 +191,7 @@ impl Unpacker {
         let runtime = self.connect().await.map_err(io::Error::other)?.runtime;
         // This query ignores the registry, so the full names are compared afterwards.
         let images = runtime
-            .container_images(plan.name.repository_path())
+            .images_used_by_containers(plan.name.repository_path())
             .await?;
         let mut names = images
             .iter()
@@ -200,9 +200,10 @@ impl Unpacker {
             names.any(|name| name.qualified_repository() == plan.name.qualified_repository());
         match plan.chain_id() {
             // The chain ID names the snapshot of the image's top layer.
-            Some(top) if runs_repository => {
-                Ok(!runtime.pulled_top_snapshots().await?.contains(&top))
-            }
+            Some(top) if runs_repository => Ok(!runtime
+                .top_snapshots_of_pulled_images()
+                .await?
+                .contains(&top)),
             _ => Ok(false),
         }
     }
@@ -224,7 +225,7 @@ impl Unpacker {
                 },
             };
             let _job_lock = self.job_lock.lock().await;
-            match timeout(RUNTIME_TIMEOUT, job.delete_ended_containerd_leases()).await {
+            match timeout(RUNTIME_TIMEOUT, job.delete_unneeded_containerd_leases()).await {
                 Ok(Ok(())) => connected_job = Some(job),
                 error => tracing::debug!(?error, "cannot end the leases of unpacked images"),
             }

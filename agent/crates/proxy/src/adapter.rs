@@ -174,9 +174,9 @@ pub(crate) struct Grant {
 /// download, it refuses a request that would resume within the bytes already sent, unless the
 /// request has `If-Range`.
 pub(crate) struct VersionGuard {
-    /// An ID that all versions of the file have in common (`file::name::for_any_version`). It
+    /// An ID that all versions of the file have in common (`file::name::all_versions_key`). It
     /// serves only as a key, and no pull has it.
-    pub(crate) any_version_name: TaskId,
+    pub(crate) all_versions_key: TaskId,
     /// Returns whether the rest of the file could be of another version after this error has
     /// aborted the download. Only then are resumptions refused.
     pub(crate) risks_version_change: fn(&PullError) -> bool,

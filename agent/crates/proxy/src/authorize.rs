@@ -38,7 +38,7 @@ use std::time::Duration;
 
 use darter_common::clock::WallTime;
 use darter_common::lock::lock;
-use darter_common::single_flight::{JoinOutcome, SingleFlight};
+use darter_common::single_flight::{FlightResult, SingleFlight};
 use darter_common::sizes::Sizes;
 use darter_config::Redacted;
 use darter_facts::FactStore;
@@ -154,7 +154,7 @@ impl Authorizer {
     ///
     /// Grants are cached for a minute and refusals for 5 s. Concurrent identical checks share one
     /// request to the registry. A manifest is checked with a HEAD, so its grant does not show that
-    /// the registry would serve it: see [`Self::grant_for_get`].
+    /// the registry would serve it: see [`Self::cached_grant_from_get`].
     pub(crate) async fn check(
         &self,
         request: &UpstreamRequest,
@@ -183,13 +183,13 @@ impl Authorizer {
             if access_result.refuses_only_this_request()
                 || refuses_anonymous_token(request, &access_result)
             {
-                JoinOutcome::Private(access_result)
+                FlightResult::Private(access_result)
             } else {
-                JoinOutcome::Shared(access_result)
+                FlightResult::Shared(access_result)
             }
         };
         match self.in_flight.run_or_join(query.clone(), check).await {
-            JoinOutcome::Shared(access_result) | JoinOutcome::Private(access_result) => {
+            FlightResult::Shared(access_result) | FlightResult::Private(access_result) => {
                 access_result
             }
         }
@@ -228,7 +228,7 @@ impl Authorizer {
         let uses_get = !query.item.is_manifest
             && !self
                 .blob_grants
-                .is_anonymous_with_recent_read(repository, query.identity);
+                .has_recent_anonymous_read(repository, query.identity);
         let item = query.item;
         let access_result = tokio::select! {
             biased;
@@ -296,7 +296,8 @@ impl Authorizer {
         // has the listed blobs. Content of any other type could list any digest, so it is not
         // recorded as a manifest. `described_manifest` returns `None` for such content.
         let value = if !item.is_manifest {
-            self.cache().record_length(repository, digest, length);
+            self.cache()
+                .record_confirmed_length(repository, digest, length);
             FactValue::Blob(digest, length)
         } else if let Some(resolved_tag) = described_manifest(digest, length, response_headers)
             && !self.is_known_as_blocked(repository, digest)
@@ -494,7 +495,7 @@ impl Authorizer {
     }
 
     /// Returns the client's grant from a GET of a manifest within the last minute, if it has one.
-    pub(crate) fn grant_for_get(
+    pub(crate) fn cached_grant_from_get(
         &self,
         repository: &Repository,
         request: &UpstreamRequest,
@@ -621,7 +622,7 @@ impl Authorizer {
     /// with that grant, and do not prolong the access of revoked credentials. If the client has no
     /// such grant, as in an outage, each blob needs its own check. The blobs are recorded as
     /// confirmed at the times at which the registry first and last confirmed the manifest.
-    pub(crate) fn record_cached_manifest(
+    pub(crate) fn record_cached_manifest_blob_grants(
         &self,
         repository: &Repository,
         request: &UpstreamRequest,

@@ -70,7 +70,7 @@ pub(crate) struct ClientRequest {
     pub(crate) pull_through_cache_request: Option<UpstreamRequest>,
     /// On a `ClientRequest` that itself goes to a pull-through cache: whether it is tried only if
     /// the registry is unreachable, instead of before the registry.
-    pub(crate) is_last_resort: bool,
+    pub(crate) is_last_resort_route: bool,
     /// Whether the client is to get heartbeats, which are interim responses
     /// (`listener::heartbeat`), while it waits for an S3 store's response.
     pub(crate) has_heartbeats: bool,
@@ -213,12 +213,14 @@ impl ClientRequest {
     }
 
     /// Returns whether the client uses the agent as a mirror of a registry.
-    pub(crate) fn is_mirrored(&self) -> bool {
+    pub(crate) fn uses_agent_as_mirror(&self) -> bool {
         // A `link_map` shows that the client uses the agent's URLs, as a mirror's client does. One
         // other request has a `link_map` too: the one that the agent sends to a pull-through cache
         // for a client that uses the agent as an HTTP proxy. That request is anonymized, which
         // tells the two apart.
-        self.registry_resource().is_some() && self.link_map.is_some() && !self.is_anonymized()
+        self.registry_resource().is_some()
+            && self.link_map.is_some()
+            && !self.withholds_client_credentials()
     }
 
     /// Returns the part of the registry API that is requested, if this is a request to a registry.
@@ -237,7 +239,7 @@ impl ClientRequest {
 
     /// Returns whether the client's credentials were removed, because they are meant for another
     /// server.
-    pub(crate) fn is_anonymized(&self) -> bool {
+    pub(crate) fn withholds_client_credentials(&self) -> bool {
         // `Credentials::Anonymous` does not mean that the client has sent no credentials. It is
         // like `Withheld`, but lets the agent get an anonymous token.
         matches!(
@@ -256,11 +258,12 @@ impl ClientRequest {
     /// is meaningful only for a request to a registry.
     pub(crate) fn is_at_pull_through_cache(&self) -> bool {
         // A request to a registry is anonymized only on its way to a pull-through cache.
-        self.is_anonymized() || self.is_mirrored() && self.named_server != self.contacted_server
+        self.withholds_client_credentials()
+            || self.uses_agent_as_mirror() && self.named_server != self.contacted_server
     }
 
     /// Returns the repository as the client knows it.
-    pub(crate) fn named_repository(&self) -> Option<String> {
+    pub(crate) fn client_repository_name(&self) -> Option<String> {
         let path = RegistryPath::parse(self.requested_url.path())?;
         Some(path.display_repository(&self.named_server.authority()))
     }
@@ -275,7 +278,7 @@ impl ClientRequest {
                 // The client does not know of the pull-through cache, so the name has the registry
                 // that the client has named.
                 let named_repository = self
-                    .named_repository()
+                    .client_repository_name()
                     .filter(|_| self.is_at_pull_through_cache());
                 let repository = named_repository.unwrap_or_else(|| path.display_repository(&host));
                 let name = match &path.resource {
@@ -306,7 +309,7 @@ impl ClientRequest {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct FileHints {
     /// Whether the client has sent the header of `darter get`.
-    pub(crate) is_from_darter_get: bool,
+    pub(crate) has_file_request_header: bool,
     /// The names of the URL's query parameters that do not identify the file, such as a signature.
     pub(crate) filter: Vec<String>,
     /// Whether `filter` equals the filter of the operator's rule for the URL (`identify::rules`).
@@ -327,7 +330,7 @@ impl FileHints {
         let Some(form) = headers.remove(&FILE_REQUEST_HEADER) else {
             return Ok(hints);
         };
-        hints.is_from_darter_get = true;
+        hints.has_file_request_header = true;
         for (name, value) in form_urlencoded::parse(form.as_bytes()) {
             match &*name {
                 "filter" => hints.filter = split_filter(&value),
@@ -346,8 +349,8 @@ impl FileHints {
     /// Applies the filter of the matching rule, unless the client has sent hints of its own.
     pub(crate) fn apply_operator_filter(&mut self, operator_filter: Option<&str>) {
         let operator_filter = split_filter(operator_filter.unwrap_or_default());
-        self.is_operator_filter = !self.is_from_darter_get || self.filter == operator_filter;
-        if !self.is_from_darter_get {
+        self.is_operator_filter = !self.has_file_request_header || self.filter == operator_filter;
+        if !self.has_file_request_header {
             self.filter = operator_filter;
         }
     }
@@ -384,7 +387,7 @@ mod tests {
         assert_eq!(
             hints,
             FileHints {
-                is_from_darter_get: true,
+                has_file_request_header: true,
                 filter,
                 is_operator_filter: false,
                 identifier: "a&b é".to_owned(),
@@ -395,7 +398,7 @@ mod tests {
             headers.is_empty()
                 && !FileHints::take_from_headers(&mut headers)
                     .unwrap()
-                    .is_from_darter_get
+                    .has_file_request_header
         );
         // The ID of a file's task has the form of a digest, but is no digest of content.
         let file = TaskId::file([1; 32]).digest().to_string();

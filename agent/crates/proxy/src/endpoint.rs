@@ -6,7 +6,7 @@
 pub(crate) mod list;
 pub(crate) mod parser;
 
-use darter_common::dot_segments::climbs_out;
+use darter_common::dot_segments::climbs_above_start;
 use darter_common::server::{Server, ServerError};
 use http::Uri;
 use percent_encoding::percent_decode_str;
@@ -76,7 +76,7 @@ impl Endpoint {
     /// question mark. The path must not lead above the base path, where the server may have other
     /// content.
     pub(crate) fn upstream_url(&self, path: &str, query: &str) -> Result<Uri, Refusal> {
-        if climbs_out(path) {
+        if climbs_above_start(path) {
             return Err(Refusal::Malformed("the path leads out of its endpoint"));
         }
         let path = if path.is_empty() { "/" } else { path };

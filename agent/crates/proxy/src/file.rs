@@ -82,7 +82,7 @@ impl Adapter for FileAdapter<'_> {
             {
                 return bypass(reason).await;
             }
-            if !range::parse_range_header(client_headers).is_supported()
+            if !range::parse_range_header(client_headers).is_servable_by_agent()
                 || client_request.has_any_header(&UPSTREAM_CONDITIONS)
             {
                 return bypass(MissReason::Unusual).await;
@@ -144,7 +144,7 @@ impl Adapter for FileAdapter<'_> {
             }
             // `darter get`, and a client that knows the digest, want the file's exact bytes. They
             // check its digest or its version themselves.
-            let client_verifies = hints.is_from_darter_get || hints.digest.is_some();
+            let client_verifies = hints.has_file_request_header || hints.digest.is_some();
             let is_short = length.is_some_and(|length| length <= BYPASSED_TEXT_BYTES_MAX);
             if !client_verifies && is_short && is_compressed_for(client_headers, &headers) {
                 return bypass(MissReason::Unsuited).await;
@@ -177,7 +177,7 @@ impl Adapter for FileAdapter<'_> {
             // versions of the file. The guard refuses such a resumption if `risks_version_change`
             // is true for the error that has aborted the download.
             let guard = VersionGuard {
-                any_version_name: name::for_any_version(&upstream_request),
+                all_versions_key: name::all_versions_key(&upstream_request),
                 risks_version_change: if client_verifies {
                     |_| false
                 } else {

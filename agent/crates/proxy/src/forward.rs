@@ -246,7 +246,7 @@ impl Forwarder {
 }
 
 /// Adapts the failure of the agent's own HEAD to a client that has sent `method`.
-pub(crate) fn adapt_head_failure_to_method(mut failure: Failure, method: &Method) -> Failure {
+pub(crate) fn fix_head_failure_content_length(mut failure: Failure, method: &Method) -> Failure {
     if method != Method::HEAD
         && let Failure::ErrorResponse { response, .. } = &mut failure
     {

@@ -25,7 +25,7 @@ use crate::outcome::Refusal;
 /// final response for the connection's next request with an `Expect`. botocore 1.45.11 does not
 /// have this bug.
 /// <https://github.com/boto/botocore/blob/1.29.27/botocore/awsrequest.py>
-pub(crate) fn closes_connection<B: Body>(request: &Request<B>) -> bool {
+pub(crate) fn must_close_connection_after<B: Body>(request: &Request<B>) -> bool {
     let has_header = |name| request.headers().contains_key(name);
     has_header(TRANSFER_ENCODING)
         || has_header(UPGRADE)

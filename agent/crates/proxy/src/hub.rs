@@ -154,7 +154,9 @@ impl Adapter for HubRequest<'_> {
             if client_request.is_get() {
                 self.prepare_for_outage(&file);
             }
-            if let Some(location) = file_url::commit_location(client_request, &file.headers) {
+            if let Some(location) =
+                file_url::redirect_to_commit_if_needed(client_request, &file.headers)
+            {
                 return Ok(Reply::redirect(location).into());
             }
             if !client_request.is_get() {
@@ -381,7 +383,9 @@ impl<'a> HubRequest<'a> {
         body_location: Option<FileBodyLocation>,
     ) -> Option<Outcome> {
         let client_request = self.client_request;
-        if let Some(location) = file_url::commit_location(client_request, &file.headers) {
+        if let Some(location) =
+            file_url::redirect_to_commit_if_needed(client_request, &file.headers)
+        {
             return Some(Ok(Reply::redirect(location)));
         }
         if !client_request.is_get() {
@@ -603,7 +607,7 @@ impl<'a> HubRequest<'a> {
         // first argument is a placeholder, an ID that no pull has.
         let is_known_in_cluster = |digest: &Digest| {
             let blobs = &self.services.blobs;
-            let unused_name = name::for_any_version(&client_request.upstream_request);
+            let unused_name = name::all_versions_key(&client_request.upstream_request);
             let task = self.task_for_digest(&file.url, *digest);
             task.is_some_and(|task| blobs.choose_task_id(unused_name, task) == task)
         };
@@ -650,7 +654,7 @@ impl<'a> HubRequest<'a> {
                 headers: file.headers,
             }),
             version_guard: is_branch_resolved_to_commit.then(|| VersionGuard {
-                any_version_name: name::for_any_version(&client_request.upstream_request),
+                all_versions_key: name::all_versions_key(&client_request.upstream_request),
                 // These are the errors for wrong bytes.
                 risks_version_change: |error| {
                     matches!(error, PullError::Poisoned | PullError::UnsafeResume)

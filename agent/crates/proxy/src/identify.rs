@@ -181,7 +181,7 @@ impl RequestIdentifier {
 
     /// Parses a request. For a proxied pull from a registry that has a pull-through cache (`via`),
     /// the second result is the same request to that cache. The cache is tried before the registry,
-    /// unless `is_last_resort` is set in that second result. `hints` has the details that
+    /// unless `is_last_resort_route` is set in that second result. `hints` has the details that
     /// `darter get` sends about a file, such as its digest.
     pub(crate) fn identify(
         &self,
@@ -226,7 +226,7 @@ impl RequestIdentifier {
         if let Some(store) = self.s3_store_for(&request, url.as_ref(), inbound)? {
             let mut client_request = self.identify_s3(request, store, url.as_ref(), inbound)?;
             client_request.has_heartbeats = has_heartbeats;
-            cookies::select_for_upstream(
+            cookies::keep_cookies_for_upstream(
                 &mut client_request.upstream_request.headers,
                 &client_request.contacted_server,
             );
@@ -248,7 +248,7 @@ impl RequestIdentifier {
                 .outage_policies
                 .for_registry(&request.named_server, &request.contacted_server);
         }
-        cookies::select_for_upstream(
+        cookies::keep_cookies_for_upstream(
             &mut client_request.upstream_request.headers,
             &client_request.contacted_server,
         );
@@ -298,7 +298,7 @@ impl RequestIdentifier {
         sealed_url_credentials: Option<String>,
         sealed_password: Option<String>,
     ) -> Result<(), Refusal> {
-        if inbound.agent_signs_in && !client_request.is_anonymized() {
+        if inbound.agent_signs_in && !client_request.withholds_client_credentials() {
             client_request
                 .upstream_request
                 .delegate_authorization(Owner::Client);
@@ -459,7 +459,7 @@ impl RequestIdentifier {
     ) -> Result<ClientRequest, Refusal> {
         // An endpoint ignores the details that `darter get` has sent about the file.
         request.hints = FileHints {
-            is_from_darter_get: request.hints.is_from_darter_get,
+            has_file_request_header: request.hints.has_file_request_header,
             ..FileHints::default()
         };
         let Parts {
@@ -567,7 +567,7 @@ impl RequestIdentifier {
         let is_manifest = path.as_ref().is_some_and(RegistryPath::is_manifest);
         let is_pull = is_pull(method, headers, request.quirks, is_manifest);
         let pulled_path =
-            path.filter(|path| is_pull && path.prefix.is_empty() && path.is_content());
+            path.filter(|path| is_pull && path.prefix.is_empty() && path.is_blob_or_manifest());
         let is_tag = matches!(
             pulled_path.as_ref().map(|path| &path.resource),
             Some(Resource::Tag(_))
@@ -624,7 +624,7 @@ impl RequestIdentifier {
         via.upstream_request.namespace = namespace;
         // A pull-through cache may resolve a tag to an outdated digest. A client that then deletes
         // or retags that digest would change the wrong image.
-        via.is_last_resort = is_tag
+        via.is_last_resort_route = is_tag
             && !inbound.is_preheat
             && might_delete_or_retag(&client_request.upstream_request, client_request.quirks);
         Ok((client_request, Some(via)))
@@ -645,7 +645,7 @@ impl RequestIdentifier {
             .apply_operator_filter(decision.ignored_query_parameters);
         let url = client_request.url();
         let registry_path = RegistryPath::parse(client_request.url().path());
-        let may_use_swarm = client_request.hints.is_from_darter_get
+        let may_use_swarm = client_request.hints.has_file_request_header
             || if registry_path.is_some() {
                 decision.shares_registry_content
             } else {
@@ -662,7 +662,7 @@ impl RequestIdentifier {
         });
         let is_token_request = client_request.is_get()
             && client_request.is_whole_and_unconditional()
-            && !client_request.hints.is_from_darter_get
+            && !client_request.hints.has_file_request_header
             && asks_for_token(url, decision.shares_files);
         client_request.item = match (registry_path, hub) {
             // A token service may have a path in the registry's API, such as `/v2/token`.
@@ -753,7 +753,7 @@ impl RawRequest {
             is_upstream_trusted: false,
             pull_through_cache_request: None,
             is_at_endpoint: false,
-            is_last_resort: false,
+            is_last_resort_route: false,
             has_heartbeats: false,
             waits_for_slow_disk: false,
             notes: Arc::default(),

@@ -101,7 +101,8 @@ impl Adapter for IndexRequest<'_> {
 
     /// Redirects the client to a package's own server if that server has refused the agent. The
     /// client may have credentials for that server, but it sends them only there. The credentials
-    /// that it has sent to the agent are for the index, and were removed (`is_anonymized`).
+    /// that it has sent to the agent are for the index, and were removed
+    /// (`withholds_client_credentials`).
     fn recover<'a>(
         &'a self,
         client_request: &'a ClientRequest,
@@ -112,7 +113,10 @@ impl Adapter for IndexRequest<'_> {
                 .upstream_refusal_status()
                 .is_some_and(|status| matches!(status.as_u16(), 401 | 403 | 404));
             let may_reach_server = self.link_to_check().is_none();
-            if may_need_credentials && client_request.is_anonymized() && may_reach_server {
+            if may_need_credentials
+                && client_request.withholds_client_credentials()
+                && may_reach_server
+            {
                 return Ok(Reply {
                     served_from: redirect_bypass(),
                     ..Reply::redirect(client_request.url().to_string())

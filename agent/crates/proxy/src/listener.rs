@@ -259,9 +259,9 @@ impl Proxy {
     /// a preheat's request for that repository. Returns `None` if the cluster does not save that
     /// repository's documents.
     #[must_use]
-    pub fn hub_document_names(&self, url: Uri, headers: HeaderMap) -> Option<HubDocuments> {
+    pub fn hub_documents(&self, url: Uri, headers: HeaderMap) -> Option<HubDocuments> {
         let (head, inbound) = preheat_request(url, headers);
-        self.pipeline.hub_document_names(head, &inbound)
+        self.pipeline.hub_documents(head, &inbound)
     }
 
     /// Returns the cluster's copy of the hub's response that describes a commit or lists its files.

@@ -77,7 +77,7 @@ impl NodeIdentity {
     /// Finds out why the registry has refused a request that [`Self::try_attach_to`] has prepared.
     /// A registry's refusal looks the same for an expired password as for a role without
     /// permission.
-    pub(crate) async fn explain_refusal(&self, refused: &UpstreamRequest) -> RefusalCause {
+    pub(crate) async fn renew_or_explain_refusal(&self, refused: &UpstreamRequest) -> RefusalCause {
         let with_password_header = refused.as_sent_by_delegation_owner();
         let Some(refused_password) =
             with_password_header.and_then(|mut request| request.headers.remove(AUTHORIZATION))

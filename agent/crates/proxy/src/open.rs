@@ -142,7 +142,7 @@ async fn from_swarm(
     let (is_file, client) = match &content.kind {
         ContentKind::Blob { client, .. } => (false, client.clone()),
         _ if length < SWARM_FILE_BYTES_MIN => return Err(MissReason::Small.into()),
-        _ if requested.is_supported() => (true, None),
+        _ if requested.is_servable_by_agent() => (true, None),
         _ => return Err(MissReason::Unusual.into()),
     };
     let task = content.task.ok_or(MissReason::Unsuited)?;
@@ -166,7 +166,7 @@ async fn from_swarm(
         ranged_response(body, headers.clone(), ranges.first(), length)
     };
     if let Some(VersionGuard {
-        any_version_name,
+        all_versions_key: any_version_name,
         risks_version_change,
     }) = content.version_guard
     {
@@ -419,7 +419,7 @@ async fn verify_response(
         first_chunk => first_chunk.ok().flatten(),
     };
     let mut whole_body = body::streamed(stream::iter(first_chunk).chain(chunks), length);
-    let any_version_name = guard.map(|guard| guard.any_version_name);
+    let any_version_name = guard.map(|guard| guard.all_versions_key);
     for name in task_to_report.into_iter().chain(any_version_name) {
         let blobs = services.blobs.clone();
         whole_body = body::reporting_errors(whole_body, move |error, sent_bytes| {
@@ -445,7 +445,7 @@ async fn check_resumption(
     // A client that sends `If-Range` checks the version itself.
     let checks_version = content.upstream_request.headers.contains_key(IF_RANGE);
     let guard = content.version_guard.as_ref().filter(|_| !checks_version);
-    let any_version_name = guard.map(|guard| guard.any_version_name);
+    let any_version_name = guard.map(|guard| guard.all_versions_key);
     for name in any_version_name.into_iter().chain(content.task) {
         let checked = services
             .blobs

@@ -140,7 +140,7 @@ impl Failure {
     /// rate of requests.
     pub(crate) fn may_be_outage(&self) -> bool {
         match self {
-            Self::NoUsableResponse(error) => error.is_outage(),
+            Self::NoUsableResponse(error) => error.is_outage_or_rate_limit(),
             _ => self.error_class().is_some_and(ErrorClass::is_outage),
         }
     }
@@ -245,7 +245,7 @@ pub enum Refusal {
     /// The request would write to a host that the agent knows only from a link in a page of a
     /// package index.
     #[error("packages can only be read")]
-    WriteToLinkedHost,
+    WriteToPackageServer,
     /// The port serves only the endpoints (`/hf` and `/pypi`) and S3, and the request is for
     /// something else.
     #[error(

@@ -211,7 +211,7 @@ impl Pipeline {
         if inbound.is_image_confirmation || will_be_repeated {
             return Ok((client_request, outcome));
         }
-        let image_names = self.services().blobs.names();
+        let image_names = self.services().blobs.image_names();
         let requested = client_request.requested_item(image_names);
         outcome = respond::record_outcome(&client_request, &requested, outcome, metrics);
         // The request may have failed although the cluster has the content, because this client was
@@ -237,11 +237,7 @@ impl Pipeline {
     /// For a request to a repository of the model hub, returns a value that computes the task ID of
     /// each *document* of that repository. Documents are the API responses and small files that the
     /// cluster saves.
-    pub(crate) fn hub_document_names(
-        &self,
-        head: Parts,
-        inbound: &Inbound,
-    ) -> Option<HubDocuments> {
+    pub(crate) fn hub_documents(&self, head: Parts, inbound: &Inbound) -> Option<HubDocuments> {
         let client_request = self.identify_without_body(head, inbound)?;
         self.resolver.adapters.for_hub(&client_request)?.documents()
     }

@@ -62,10 +62,10 @@ pub trait BlobProvider: Send + Sync {
     /// Returns a *note*, a short text that the home of `name` stores for the cluster, and its age.
     /// If there is a `text`, it replaces the note first. `name` is only a key, and need not be the
     /// ID of any content. See [`Pulls::read_or_write_note`].
-    async fn note(self: Arc<Self>, name: TaskId, text: Option<Vec<u8>>) -> Note;
+    async fn read_or_write_note(self: Arc<Self>, name: TaskId, text: Option<Vec<u8>>) -> Note;
 
     /// Returns the map from blobs to the names of their images. See [`Pulls::image_names`].
-    fn names(&self) -> &TaskNames;
+    fn image_names(&self) -> &TaskNames;
 }
 
 #[async_trait]
@@ -116,11 +116,11 @@ impl BlobProvider for Pulls {
         Self::choose_task_id(self, task, earlier)
     }
 
-    async fn note(self: Arc<Self>, name: TaskId, text: Option<Vec<u8>>) -> Note {
+    async fn read_or_write_note(self: Arc<Self>, name: TaskId, text: Option<Vec<u8>>) -> Note {
         Self::read_or_write_note(&self, name, text).await
     }
 
-    fn names(&self) -> &TaskNames {
+    fn image_names(&self) -> &TaskNames {
         Self::image_names(self)
     }
 }

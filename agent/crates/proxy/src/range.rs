@@ -46,7 +46,7 @@ pub(crate) enum RangeRequest {
 
 impl RangeRequest {
     /// Returns whether the agent can serve these ranges itself.
-    pub(crate) fn is_supported(&self) -> bool {
+    pub(crate) fn is_servable_by_agent(&self) -> bool {
         matches!(self, Self::Whole | Self::One(_) | Self::Several(_))
     }
 

@@ -93,14 +93,17 @@ impl Adapter for RegistryRequest<'_> {
                 }
                 // A query may contain credentials or change the response, so a request with one is
                 // only forwarded.
-                _ if self.path.is_manifest() && client_request.is_read() && self.has_no_query() => {
+                _ if self.path.is_manifest()
+                    && client_request.is_read()
+                    && self.has_no_query_string() =>
+                {
                     serve_and_record_manifest(self).await?
                 }
                 // A stale response has recently resolved a tag to this digest, but at the registry
                 // the tag may point to another one. A client that means to delete the tag's image
                 // would then delete a different image.
                 (Resource::ManifestByDigest(digest), &Method::DELETE)
-                    if self.was_served_stale(*digest) =>
+                    if self.was_served_for_stale_tag(*digest) =>
                 {
                     return Err(Refusal::DeleteAfterStaleTag.into());
                 }
@@ -125,11 +128,12 @@ impl Adapter for RegistryRequest<'_> {
             };
             // If the request has no `Authorization`, the agent remembers that it needed no sign-in.
             if reply.response.status().is_success()
-                && (self.path.is_content() || is_api_root(client_request, reply.response.headers()))
+                && (self.path.is_blob_or_manifest()
+                    || is_api_root(client_request, reply.response.headers()))
             {
                 self.state
                     .challenges
-                    .record_served(client_request, self.path);
+                    .record_served_without_challenge(client_request, self.path);
             }
             Ok(reply.into())
         })
@@ -178,7 +182,7 @@ impl Adapter for RegistryRequest<'_> {
             // docker gives up sooner on `/v2/` than on other requests.
             Resource::Root => SHORT_SILENCE_TIMEOUT,
             Resource::Referrers(_) => SILENCE_TIMEOUT,
-            _ if self.path.is_content() => SILENCE_TIMEOUT,
+            _ if self.path.is_blob_or_manifest() => SILENCE_TIMEOUT,
             _ => return None,
         };
         let root = format!("{}/v2/", self.path.prefix);
@@ -186,7 +190,7 @@ impl Adapter for RegistryRequest<'_> {
         // If the agent is a mirror and its pull-through cache fails, the client *falls back*: it
         // asks the registry itself. A client that cannot do so has the directive
         // `darter-no-fallback` in its request's `Cache-Control`.
-        let client_falls_back = client_request.is_mirrored()
+        let client_falls_back = client_request.uses_agent_as_mirror()
             && client_request.is_at_pull_through_cache()
             && !client_request.cache_control.client_has_no_fallback;
         let fallback_probe = |path, role| {
@@ -350,7 +354,7 @@ async fn authorize_blob(request: &RegistryRequest<'_>, digest: Digest) -> Result
                 request
                     .state
                     .challenges
-                    .record_served(client_request, request.path);
+                    .record_served_without_challenge(client_request, request.path);
                 let length = Some(length);
                 Ok(Grant { length, headers })
             }
@@ -383,14 +387,14 @@ async fn authorize_blob(request: &RegistryRequest<'_>, digest: Digest) -> Result
 async fn serve_and_record_manifest(request: &RegistryRequest<'_>) -> Outcome {
     let served = lookup::serve_manifest(request).await?;
     // A pull-through cache from which the agent has withheld the client's credentials
-    // (`is_anonymized`) may respond with a sign-in page. The error below makes `pipeline::answer`
-    // ask the registry in place of that cache.
+    // (`withholds_client_credentials`) may respond with a sign-in page. The error below makes
+    // `pipeline::answer` ask the registry in place of that cache.
     let response = &served.reply.response;
     let status = response.status();
     let headers = response.headers();
     let is_manifest =
         headers.contains_key(CONTENT_DIGEST_HEADER) || known_manifest_type(headers).is_some();
-    if request.client_request.is_anonymized()
+    if request.client_request.withholds_client_credentials()
         && (is_redirect(status) || status.is_success() && !is_manifest)
     {
         return Err(UpstreamError::InvalidResponse("it is no manifest").into());

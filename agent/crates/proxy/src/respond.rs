@@ -73,7 +73,7 @@ pub(crate) fn record_outcome(
     };
     if client_request.method == Method::PUT
         && reply.response.status().is_success()
-        && let Some(repository) = client_request.named_repository()
+        && let Some(repository) = client_request.client_repository_name()
     {
         // The 401s and 404s that the client got while it prepared this push were harmless.
         metrics.misses.forget_denials_before_push(&repository);
@@ -162,7 +162,7 @@ fn record_error_response(
     let detail = format!("the registry answered {status}{}", advice_for(status));
     // A client also gets these statuses when it looks for an image that it is about to push.
     let may_precede_push = matches!(status, StatusCode::NOT_FOUND | StatusCode::UNAUTHORIZED);
-    match client_request.named_repository() {
+    match client_request.client_repository_name() {
         Some(repository) if may_precede_push => metrics
             .misses
             .record_denial_before_push(requested, repository, &detail),
@@ -245,7 +245,7 @@ fn record_mirror_sign_in(
         Item::Registry(_) if client_request.link_map.is_none() => {
             challenges.forget_challenge(&requested.host)
         }
-        _ if !client_request.is_mirrored() => {}
+        _ if !client_request.uses_agent_as_mirror() => {}
         _ if !is_refused => challenges.forget_challenge(&requested.host),
         Item::Registry(path) if path.resource == Resource::Root => {
             challenges.record_challenge(&requested.host)
@@ -381,14 +381,14 @@ pub(crate) fn response(
     }
     // The agent has removed the client's credentials from the request, so a session cookie in the
     // response does not belong to the client.
-    if client_request.is_anonymized() {
+    if client_request.withholds_client_credentials() {
         headers.remove(SET_COOKIE);
     }
     // The agent has chosen this URL for the client, so it is added after the links are rewritten.
     if let Some(location) = agent_location.and_then(|location| location.try_into().ok()) {
         headers.insert(LOCATION, location);
     }
-    if client_request.hints.is_from_darter_get
+    if client_request.hints.has_file_request_header
         && let ServedFrom::Swarm(Some(task)) = served_from
         && let Some(admin_address) = admin_address
         && let Some(url) = progress_url(admin_address, task)
@@ -415,7 +415,7 @@ fn redirect_to_registry(client_request: &ClientRequest, failure: &Failure) -> Op
     let is_denied = matches!(failure, Failure::NoUsableResponse(error) if is_address_denied(error));
     let is_lookup =
         client_request.method == Method::HEAD && client_request.quirks.has(Quirk::ResolvesByHead);
-    if !is_denied || !is_lookup || !client_request.is_mirrored() {
+    if !is_denied || !is_lookup || !client_request.uses_agent_as_mirror() {
         return None;
     }
     Some(Reply::redirect(client_request.url().to_string()))
@@ -539,7 +539,7 @@ fn refusal_response(refusal: &Refusal) -> Response<ResponseBody> {
         Refusal::ClientStalled(_) => (StatusCode::REQUEST_TIMEOUT, close()),
         Refusal::NoRegistryNamed | Refusal::UnservableRanges => (StatusCode::BAD_REQUEST, None),
         Refusal::TooManyHeaders => (StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE, None),
-        Refusal::WriteToLinkedHost => (
+        Refusal::WriteToPackageServer => (
             StatusCode::METHOD_NOT_ALLOWED,
             Some((ALLOW, "GET, HEAD".to_owned())),
         ),

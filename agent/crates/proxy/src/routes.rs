@@ -97,7 +97,7 @@ fn pull_route(proxy: &Proxy, client_request: ClientRequest) -> Option<PullRoute>
     let grants = &proxy.pipeline.services().authorizer.outage_grants;
     Some(PullRoute {
         has_node_identity: client_request.node_identity.is_some(),
-        node_identity_grantees: grants.node_identity_names(&repository),
+        node_identity_grantees: grants.node_identity_grantees(&repository),
         scope: repository.fact_scope(),
         policy: repository.when_registry_down,
         is_trusted: client_request.is_upstream_trusted,

@@ -335,7 +335,12 @@ impl S3Request<'_> {
         }
         let name = versionless_id(&self.client_request.upstream_request, signer);
         let no_new_text = None;
-        let (text, ..) = self.services.blobs.clone().note(name, no_new_text).await;
+        let (text, ..) = self
+            .services
+            .blobs
+            .clone()
+            .read_or_write_note(name, no_new_text)
+            .await;
         postcard::from_bytes(&text).ok()
     }
 
@@ -365,7 +370,7 @@ impl S3Request<'_> {
         let text = description.and_then(|object| postcard::to_stdvec(object).ok());
         let blobs = self.services.blobs.clone();
         let name = versionless_id(&self.client_request.upstream_request, signer);
-        let send = blobs.note(name, Some(text.unwrap_or_default()));
+        let send = blobs.read_or_write_note(name, Some(text.unwrap_or_default()));
         self.state.pending_notes.spawn(send.map(drop));
     }
 
@@ -561,7 +566,7 @@ impl S3Request<'_> {
             // If the response is aborted because the object has been replaced, the guard refuses a
             // request that would resume it.
             version_guard: might_resume_any_version(client_request).then(|| VersionGuard {
-                any_version_name: versionless_id(&upstream_request, signer),
+                all_versions_key: versionless_id(&upstream_request, signer),
                 risks_version_change: |error| matches!(error, PullError::ContentReplaced { .. }),
             }),
             upstream_request,

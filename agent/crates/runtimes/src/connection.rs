@@ -18,7 +18,7 @@ use darter_config::HostPort;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
-use self::api::{CriOff, RuntimeApi};
+use self::api::{CriDisabled, RuntimeApi};
 use self::observer::Observer;
 use super::args::RuntimeKind;
 use super::names::registry_name;
@@ -82,13 +82,13 @@ pub(super) async fn test(setup: &RuntimeSetup<'_>, plan: &RuntimePlan) -> Connec
             result.summary = summary(setup, &connected);
             causes.extend(docker_causes);
             let default_cause = plan.default_test_failure_cause.clone();
-            causes.push(LikelyCause::for_all(
+            causes.push(LikelyCause::for_all_registries(
                 default_cause.unwrap_or_else(|| usual_cause(setup)),
             ));
         }
-        Err(NoTestReason::NoResponse(error)) => {
-            causes.push(LikelyCause::for_all(untestable_problem(setup, &error)))
-        }
+        Err(NoTestReason::NoResponse(error)) => causes.push(LikelyCause::for_all_registries(
+            untestable_problem(setup, &error),
+        )),
         Err(NoTestReason::Unobservable(error)) => {
             result.was_skipped_as_unobservable = true;
             result.summary = Some(format!(
@@ -136,7 +136,7 @@ pub(super) async fn test(setup: &RuntimeSetup<'_>, plan: &RuntimePlan) -> Connec
 /// Returns the problem to report if `error` has kept the test from running.
 fn untestable_problem(setup: &RuntimeSetup<'_>, error: &anyhow::Error) -> Problem {
     let runtime = setup.runtime();
-    let remedy = if error.is::<CriOff>() {
+    let remedy = if error.is::<CriDisabled>() {
         format!(
             "pull an image from each registry with nerdctl. If this host is for Kubernetes, turn \
              on the CRI plugin of {runtime} instead"
@@ -188,7 +188,7 @@ async fn run_test(
     hosts: &[HostPort],
 ) -> Result<Observations, NoTestReason> {
     let api = RuntimeApi::find(setup);
-    let is_runtime_expected = setup.root.is_host() && setup.runtime() != Runtime::Podman;
+    let is_runtime_expected = setup.root.is_own_root() && setup.runtime() != Runtime::Podman;
     if !api.exists() && !is_runtime_expected {
         return Err(NoTestReason::NoRuntime);
     }

@@ -34,7 +34,7 @@ use super::args::{ContainerdFlavour, command_line_name};
 use super::problem::{LikelyCause, Problem};
 use super::rancher;
 use super::setup::{ALL_REGISTRIES_LABEL, RuntimePlan, RuntimeSetup, UNNAMED_REGISTRIES_LABEL};
-use credentials::NodeCredentials;
+use credentials::ContainerdCredentials;
 use lookup::HostsLookup;
 use mirror_entry::plan_registry_files;
 use settings::{ContainerdSettings, MAIN_CONFIG_FILE, PLUGIN_V2, PLUGIN_V3};
@@ -117,7 +117,7 @@ fn plan_mirror_files(
         ContainerdFlavour::K0s => k0s_lookup(setup)?,
         ContainerdFlavour::System => system::hosts_lookup_and_settings(setup)?,
     };
-    lookup.credentials = NodeCredentials::from_settings(&settings, &setup.config)?;
+    lookup.credentials = ContainerdCredentials::from_settings(&settings, &setup.config)?;
     let mut plan = RuntimePlan::default();
     let mut hosts_toml_registries = setup.registries.clone();
     if matches!(flavour, ContainerdFlavour::K3s | ContainerdFlavour::Rke2) {
@@ -148,7 +148,7 @@ fn plan_mirror_files(
         // A registry that cannot be configured goes into `plan.refused`, and the others are still
         // configured.
         for host in &hosts_toml_registries {
-            plan.add_or_refuse(setup, host, |plan| {
+            plan.add_or_refuse_registry(setup, host, |plan| {
                 plan_registry_files(setup, &lookup, host, plan)
             });
         }
@@ -158,7 +158,7 @@ fn plan_mirror_files(
             } else {
                 UNNAMED_REGISTRIES_LABEL
             };
-            plan.add_or_refuse(setup, label, |plan| unnamed::plan(setup, &lookup, plan));
+            plan.add_or_refuse_registry(setup, label, |plan| unnamed::plan(setup, &lookup, plan));
         }
     }
     // At its start, a distribution such as k3s rewrites its generated files, and so undoes edits.
@@ -179,7 +179,7 @@ fn plan_mirror_files(
     // `darter node configure` later tests whether containerd pulls through the agent, and reports
     // this problem for the registries that fail the test.
     plan.likely_test_failure_causes
-        .extend(lookup.problem.map(LikelyCause::for_all));
+        .extend(lookup.problem.map(LikelyCause::for_all_registries));
     plan.next_steps = lookup.next_steps;
     Ok(plan)
 }

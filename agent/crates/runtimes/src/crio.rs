@@ -134,7 +134,7 @@ pub(super) fn plan(setup: &RuntimeSetup<'_>) -> anyhow::Result<RuntimePlan> {
         {
             continue;
         }
-        plan.add_or_refuse(setup, host, |plan| {
+        plan.add_or_refuse_registry(setup, host, |plan| {
             let mirror =
                 mirror.ok_or_else(|| missing_mirror(&setup.config, std::slice::from_ref(host)))?;
             let name = registry_name(host);
@@ -173,7 +173,7 @@ pub(super) fn plan(setup: &RuntimeSetup<'_>) -> anyhow::Result<RuntimePlan> {
                     let via_advice = via_advice(setup, mirror, rule.hosts_in_order().first());
                     plan.notes
                         .push(rule.instructions(&mirror_entry(setup, mirror), &via_advice));
-                    plan.skipped.push(host.clone());
+                    plan.left_to_operator.push(host.clone());
                     return Ok(());
                 }
             }
@@ -201,7 +201,8 @@ pub(super) fn plan(setup: &RuntimeSetup<'_>) -> anyhow::Result<RuntimePlan> {
             0,
             DesiredFile::wholly_owned(DROP_IN, format!("{HEADER}{}", entries.join("\n"))),
         );
-    } else if plan.skipped.len() == setup.registries.len() && !setup.uses_agent_as_proxy() {
+    } else if plan.left_to_operator.len() == setup.registries.len() && !setup.uses_agent_as_proxy()
+    {
         bail!("there is nothing to write\n{}", plan.notes.join("\n"));
     }
     if setup.uses_agent_as_proxy() {

@@ -11,7 +11,7 @@ pub(super) struct DesiredFile {
     pub(super) text: String,
     /// Whether `text` includes what others have written to the existing file. If not, an existing
     /// file that this command did not write is reported as a conflict.
-    pub(super) preserves_existing: bool,
+    pub(super) includes_existing_contents: bool,
     /// Whether this is a symlink whose target is `text`.
     pub(super) is_symlink: bool,
     /// The permissions for a new file.
@@ -19,7 +19,7 @@ pub(super) struct DesiredFile {
     /// Whether only the owner may read the file, even if it exists with wider permissions.
     pub(super) is_secret: bool,
     /// Whether the file needs to be written. It is `false` until
-    /// `ChangeRecord::mark_and_record_changes` has compared `text` with the existing file.
+    /// `ChangeRecord::plan_and_record_writes` has compared `text` with the existing file.
     pub(super) needs_writing: bool,
 }
 
@@ -29,7 +29,7 @@ impl DesiredFile {
         Self {
             path: path.into(),
             text,
-            preserves_existing: false,
+            includes_existing_contents: false,
             is_symlink: false,
             mode: atomic_file::PUBLIC_MODE,
             is_secret: false,
@@ -52,9 +52,9 @@ impl DesiredFile {
     }
 
     /// A file that others may edit too. `text` must include what they have written.
-    pub(super) fn merged(path: impl Into<PathBuf>, text: String, mode: u32) -> Self {
+    pub(super) fn partly_owned(path: impl Into<PathBuf>, text: String, mode: u32) -> Self {
         Self {
-            preserves_existing: true,
+            includes_existing_contents: true,
             mode,
             ..Self::wholly_owned(path, text)
         }

@@ -288,8 +288,11 @@ fn trust_agent_ca(
             add_ca(entry, &cert_path);
         }
     }
-    plan.files
-        .push(DesiredFile::merged(path, document.to_string(), hosts.mode));
+    plan.files.push(DesiredFile::partly_owned(
+        path,
+        document.to_string(),
+        hosts.mode,
+    ));
     Ok(())
 }
 
@@ -368,7 +371,7 @@ fn daemon_json_proxy(daemon_json: &Value, key: &str) -> Option<EnvironmentValue>
 /// that the running docker reports, as in `docker info`.
 pub(super) fn likely_causes(setup: &RuntimeSetup<'_>, info: &Value) -> Vec<LikelyCause> {
     let agent_url = setup.agent_url();
-    let needs_restart = LikelyCause::for_all(Problem::new(
+    let needs_restart = LikelyCause::for_all_registries(Problem::new(
         "docker runs without the agent as its proxy. It reads that setting only when it starts"
             .to_owned(),
         restart_step(&setup.root),

@@ -74,7 +74,7 @@ use args::{NodeConfigureArgs, RegistryChoice, RuntimeKind};
 #[cfg(test)]
 use captured::{print, print_error};
 use names::registry_name;
-pub use problem::forget_problems;
+pub use problem::remove_saved_problems;
 use problem::{PROBLEMS_FILE, Problem};
 pub use proxy::possible_ca_copy_paths;
 use record::ChangeRecord;
@@ -95,7 +95,7 @@ impl<'a> RuntimeSetup<'a> {
             includes_unnamed_registries: false,
             is_in_pod: false,
             containerd_version: None,
-            record: ChangeRecord::load(&root, args.runtime)?,
+            change_record: ChangeRecord::load(&root, args.runtime)?,
             root,
             config,
             registries: Vec::new(),
@@ -123,7 +123,7 @@ impl<'a> RuntimeSetup<'a> {
 pub async fn configure(args: &NodeConfigureArgs) -> anyhow::Result<()> {
     let config = Config::load(&args.config, darter_config::env_variables());
     let lacks_root_rights =
-        FsRoot::new(&args.root).is_host() && !rustix::process::geteuid().is_root();
+        FsRoot::new(&args.root).is_own_root() && !rustix::process::geteuid().is_root();
     let result = match config {
         // An invalid configuration must not prevent an undo.
         config if args.undo => undo(args, config.ok().as_ref()),
@@ -146,7 +146,7 @@ fn undo(args: &NodeConfigureArgs, config: Option<&Config>) -> anyhow::Result<()>
         tls::save_imported_cas(&cas_file, args.runtime, Vec::new())?;
     }
     if let Some(config) = config {
-        forget_problems(&root.locate(&config.cache.dir)).context(PROBLEMS_FILE)?;
+        remove_saved_problems(&root.locate(&config.cache.dir)).context(PROBLEMS_FILE)?;
     }
     let next_steps = None;
     let lines = report_lines(&root, args.runtime, &file_outcomes, next_steps);
@@ -180,7 +180,7 @@ async fn connect_runtime(args: &NodeConfigureArgs, config: Config) -> anyhow::Re
     let cas_file =
         imported_ca_file(args, Some(&config)).context("the working directory is unknown")?;
     let mut setup = RuntimeSetup::new(args, config)?;
-    if args.pull.is_some() && !setup.root.is_host() {
+    if args.pull.is_some() && !setup.root.is_own_root() {
         bail!("--pull uses this host's runtime, so it cannot be combined with --root");
     }
     if let Some(problem) = setup.config.hijack.unsignable_hosts_problem() {
@@ -271,7 +271,7 @@ async fn connect_runtime(args: &NodeConfigureArgs, config: Config) -> anyhow::Re
     {
         lines.push(UNPACKING_TIP.to_owned());
     }
-    if setup.removes_proxy_drop_in() && connection_test.is_tested {
+    if setup.should_remove_proxy_drop_in() && connection_test.is_tested {
         let step = restart::CRIO_RESTART_STEP;
         lines.push(format!(
             "CRI-O keeps the agent as its proxy, and cannot pull private images, until you {step}"
@@ -300,10 +300,12 @@ async fn connect_runtime(args: &NodeConfigureArgs, config: Config) -> anyhow::Re
 /// plan leaves to the operator with a note. Fails if any other registry cannot be configured to use
 /// the agent.
 fn plan_changes(setup: &mut RuntimeSetup<'_>) -> anyhow::Result<(RuntimePlan, ChangeRecord)> {
-    let mut plan = plan(setup)?.fail_on_refusal()?;
-    setup.registries.retain(|host| !plan.skipped.contains(host));
-    let mut record = setup.record.clone();
-    record.mark_and_record_changes(&setup.root, &mut plan.files)?;
+    let mut plan = plan(setup)?.fail_if_any_registry_refused()?;
+    setup
+        .registries
+        .retain(|host| !plan.left_to_operator.contains(host));
+    let mut record = setup.change_record.clone();
+    record.plan_and_record_writes(&setup.root, &mut plan.files)?;
     Ok((plan, record))
 }
 
@@ -317,14 +319,14 @@ fn write_files(
     let root = &setup.root;
     let runtime = setup.args.runtime;
     let mut file_outcomes = Vec::new();
-    if setup.removes_proxy_drop_in() {
+    if setup.should_remove_proxy_drop_in() {
         // An earlier run has made the agent CRI-O's proxy with a systemd drop-in, and
         // `--mirrors-only` now undoes every earlier change that the plan does not need. If somebody
         // has edited the drop-in, `undo_except` fails without restoring any file. A partial undo
         // would leave CRI-O with the proxy but without the agent's CA, and its pulls would fail.
         file_outcomes = record::undo_except(root, runtime, &plan.files)?;
         record = ChangeRecord::load(root, runtime)?;
-        record.mark_and_record_changes(root, &mut plan.files)?;
+        record.plan_and_record_writes(root, &mut plan.files)?;
     }
     // A run that finds no record makes the agent CRI-O's proxy if it can. If a record exists and
     // lacks the drop-in, the agent stays a mirror. So a record is saved even if no file changes.

@@ -63,7 +63,7 @@ pub(super) async fn run(
     let mut non_registries = Vec::new();
     for host in registries {
         let name = registry_name(host);
-        let client = client_like_runtime(setup, host)?;
+        let client = client_connecting_like_runtime(setup, host)?;
         // The agent cannot reach a registry with a new CA until its hot restart has loaded that CA,
         // so a failure is retried for a while.
         let status = loop {
@@ -128,7 +128,7 @@ pub(super) async fn run(
     let Some((host, path)) = host_and_path else {
         bail!("{image} is not an image of a configured registry");
     };
-    let client = client_like_runtime(setup, host)?;
+    let client = client_connecting_like_runtime(setup, host)?;
     match get_status(
         &client,
         &request_path(runtime, &registry_name(host), &path),
@@ -205,7 +205,7 @@ fn request_path(runtime: RuntimeKind, registry: &str, path: &str) -> String {
 }
 
 /// Returns a client that connects as the runtime will, with the same trusted CAs.
-pub(super) fn client_like_runtime(
+pub(super) fn client_connecting_like_runtime(
     setup: &RuntimeSetup<'_>,
     host: &HostPort,
 ) -> anyhow::Result<RegistryClient> {

@@ -141,7 +141,7 @@ fn modified_at(path: &Path) -> Option<SystemTime> {
 }
 
 impl LikelyCause {
-    pub(crate) fn for_all(problem: Problem) -> Self {
+    pub(crate) fn for_all_registries(problem: Problem) -> Self {
         Self {
             registries: None,
             problem,
@@ -168,7 +168,7 @@ impl SavedProblems {
     /// since the file was written, and the problem's `ConnectionEvidence` accepts that request.
     /// `requests` has the latest request that the agent has got from each runtime for each
     /// registry. `trusted_registries` are those that the agent's configuration names.
-    pub fn drop_connected(
+    pub fn drop_connected_registries(
         &mut self,
         requests: &[RuntimeRequest],
         trusted_registries: &[HostPort],
@@ -338,7 +338,7 @@ pub fn save(cache_dir: &Path, problems: &[Problem]) -> anyhow::Result<()> {
 ///
 /// # Errors
 /// Fails if the file exists and cannot be removed.
-pub fn forget_problems(cache_dir: &Path) -> io::Result<()> {
+pub fn remove_saved_problems(cache_dir: &Path) -> io::Result<()> {
     match fs::remove_file(cache_dir.join(PROBLEMS_FILE)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         removed => removed,

@@ -135,7 +135,7 @@ pub(super) fn plan(
     }
     let certs_folder = generated_folder(kind).join("certs.d");
     for host in registries {
-        plan.add_or_refuse(setup, host, |plan| {
+        plan.add_or_refuse_registry(setup, host, |plan| {
             let name = registry_name(host);
             if let Ok(hosts) =
                 HostsConfig::find(&setup.root, &certs_folder, NO_FURTHER_FOLDERS, &name)
@@ -147,9 +147,9 @@ pub(super) fn plan(
                 return Ok(());
             }
             let changed_text = with_agent(setup, &path, &text, host, plan)?;
-            let file = DesiredFile::merged(&path, changed_text, PUBLIC_MODE);
+            let file = DesiredFile::partly_owned(&path, changed_text, PUBLIC_MODE);
             // This fails if the file may not be written, for example because it is a link.
-            setup.record.check_may_write(&setup.root, &file)?;
+            setup.change_record.check_may_write(&setup.root, &file)?;
             text = file.text;
             listed_in_yaml.push(host);
             Ok(())
@@ -173,7 +173,7 @@ pub(super) fn plan(
     plan.likely_test_failure_causes
         .push(LikelyCause::for_registries(&not_in_effect, problem));
     plan.files
-        .push(DesiredFile::merged(path, text, PUBLIC_MODE));
+        .push(DesiredFile::partly_owned(path, text, PUBLIC_MODE));
     Ok(plan)
 }
 

@@ -137,7 +137,7 @@ impl ChangeRecord {
         }
         if let Some(text) = &current
             && *text != file.text
-            && !file.preserves_existing
+            && !file.includes_existing_contents
         {
             let is_recorded = |entry: &FileRecord| entry.path == file.path && entry.after == *text;
             if !self.files.iter().any(is_recorded) {
@@ -155,7 +155,7 @@ impl ChangeRecord {
     ///
     /// # Errors
     /// Fails if [`Self::check_may_write`] rejects a file.
-    pub(super) fn mark_and_record_changes(
+    pub(super) fn plan_and_record_writes(
         &mut self,
         root: &FsRoot,
         files: &mut [DesiredFile],

@@ -56,7 +56,7 @@ impl FsRoot {
     }
 
     /// Returns whether the host's `/` is this process's own.
-    pub(super) fn is_host(&self) -> bool {
+    pub(super) fn is_own_root(&self) -> bool {
         self.root_directory == Path::new("/")
     }
 

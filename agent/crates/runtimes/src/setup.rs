@@ -42,7 +42,7 @@ pub(super) struct RuntimePlan {
     pub(super) files: Vec<DesiredFile>,
     /// The registries that the operator must configure by hand. Unlike those in `refused`, they do
     /// not make the command fail. `notes` explains why.
-    pub(super) skipped: Vec<HostPort>,
+    pub(super) left_to_operator: Vec<HostPort>,
     /// The registries that cannot be configured to use the agent, each with the reason. `files` has
     /// nothing for them. The `String` is a registry's name, `ALL_REGISTRIES_LABEL` or
     /// `UNNAMED_REGISTRIES_LABEL`, or a list of such names with commas.
@@ -72,7 +72,7 @@ pub(super) struct RuntimePlan {
 impl RuntimePlan {
     /// Adds all the files that `step` plans for a registry. If `step` fails, the registry is added
     /// to `refused` instead.
-    pub(super) fn add_or_refuse(
+    pub(super) fn add_or_refuse_registry(
         &mut self,
         setup: &RuntimeSetup<'_>,
         registry: impl Display,
@@ -94,7 +94,7 @@ impl RuntimePlan {
         let note_count = self.notes.len();
         let result = step(self).and_then(|()| {
             for file in self.files.iter().skip(file_count) {
-                setup.record.check_may_write(&setup.root, file)?;
+                setup.change_record.check_may_write(&setup.root, file)?;
             }
             Ok(())
         });
@@ -132,7 +132,7 @@ impl RuntimePlan {
     }
 
     /// Returns the plan if no registry was refused, and otherwise the first refusal's error.
-    pub(super) fn fail_on_refusal(mut self) -> anyhow::Result<Self> {
+    pub(super) fn fail_if_any_registry_refused(mut self) -> anyhow::Result<Self> {
         if self.refused.is_empty() {
             return Ok(self);
         }
@@ -149,7 +149,7 @@ pub(super) struct RuntimeSetup<'a> {
     /// container. Its `locate` turns a path of the host into a path for this process.
     pub(super) root: FsRoot,
     /// The changes of earlier runs.
-    pub(super) record: ChangeRecord,
+    pub(super) change_record: ChangeRecord,
     pub(super) config: Config,
     /// The registries to configure by name.
     pub(super) registries: Vec<HostPort>,
@@ -230,7 +230,9 @@ impl RuntimeSetup<'_> {
         match self.runtime() {
             Runtime::Docker => true,
             Runtime::Crio if self.args.mirrors_only || !self.can_be_crio_proxy() => false,
-            Runtime::Crio => self.args.as_proxy || !self.record.exists() || self.is_crio_proxy(),
+            Runtime::Crio => {
+                self.args.as_proxy || !self.change_record.exists() || self.is_crio_proxy()
+            }
             Runtime::Containerd | Runtime::Podman => false,
         }
     }
@@ -247,13 +249,13 @@ impl RuntimeSetup<'_> {
     /// Returns whether an earlier run, or the operator, has made the agent CRI-O's proxy.
     fn is_crio_proxy(&self) -> bool {
         let drop_in = drop_in_path(CRIO_SERVICE);
-        self.record.has_file(&drop_in) || self.root.locate(&drop_in).exists()
+        self.change_record.has_file(&drop_in) || self.root.locate(&drop_in).exists()
     }
 
     /// Returns whether this run removes the systemd drop-in with which an earlier run has made the
     /// agent CRI-O's proxy.
-    pub(super) fn removes_proxy_drop_in(&self) -> bool {
-        self.args.mirrors_only && self.record.has_file(&drop_in_path(CRIO_SERVICE))
+    pub(super) fn should_remove_proxy_drop_in(&self) -> bool {
+        self.args.mirrors_only && self.change_record.has_file(&drop_in_path(CRIO_SERVICE))
     }
 
     /// Returns whether `host` is one of the registries to configure.

@@ -95,7 +95,7 @@ impl NodeFixture {
 
     fn plan_with(&self, yaml: &str, args: &NodeConfigureArgs) -> anyhow::Result<RuntimePlan> {
         let config = Config::parse("f", yaml, std::iter::empty()).unwrap();
-        super::plan(&RuntimeSetup::new(args, config)?)?.fail_on_refusal()
+        super::plan(&RuntimeSetup::new(args, config)?)?.fail_if_any_registry_refused()
     }
 
     /// Applies a plan and returns the outcome for each file.
@@ -105,7 +105,7 @@ impl NodeFixture {
         mut plan: RuntimePlan,
     ) -> anyhow::Result<Vec<&'static str>> {
         let mut record = ChangeRecord::load(&self.root, runtime)?;
-        record.mark_and_record_changes(&self.root, &mut plan.files)?;
+        record.plan_and_record_writes(&self.root, &mut plan.files)?;
         Ok(record
             .write_changed_files(&self.root, runtime, &plan.files)?
             .into_iter()

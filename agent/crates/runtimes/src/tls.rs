@@ -146,7 +146,7 @@ impl RuntimeTls {
                 file: file.clone(),
                 // The agent *follows* a file by watching it for changes. It can do so only if the
                 // path is valid for the agent too, which is assumed if `root` is `/`.
-                is_followed: root.is_host(),
+                is_followed: root.is_own_root(),
                 // The certificates are encoded again, because the file may also hold a private key.
                 pem: cas.iter().map(|ca| pem(ca)).collect(),
             })

@@ -68,7 +68,7 @@ pub(crate) async fn configure(
     // An empty list of problems would tell the agent that the runtime pulls through the agent. If
     // that could not be tested, the saved list is removed instead.
     let saved = if was_test_unobservable && problems.is_empty() {
-        problem::forget_problems(&cache_dir).context(PROBLEMS_FILE)
+        problem::remove_saved_problems(&cache_dir).context(PROBLEMS_FILE)
     } else {
         problem::save(&cache_dir, &problems)
     };
@@ -103,7 +103,7 @@ async fn write_and_test(
     // has no files for a registry that the agent's configuration no longer names. `setup.root`
     // becomes a view of the file system without those changes, and `root` remains the real one.
     let root = setup.root.clone();
-    setup.root = setup.record.view_after_undo(&root);
+    setup.root = setup.change_record.view_after_undo(&root);
     let mut plan = plan(&setup)?;
     // A registry is *refused* if it cannot be configured to use the agent. The problems of those
     // registries are reported first.
@@ -122,7 +122,7 @@ async fn write_and_test(
     // A registry may be refused under its host, or under the name that it has in image references,
     // such as `docker.io`.
     setup.registries.retain(|host| {
-        !plan.skipped.contains(host)
+        !plan.left_to_operator.contains(host)
             && !is_refused(&host.to_string())
             && !is_refused(&registry_name(host))
     });
@@ -140,7 +140,7 @@ async fn write_and_test(
 
     lines.extend(undo_unwanted(&root, args.runtime, &plan.files));
     let mut record = ChangeRecord::load(&root, args.runtime)?;
-    record.mark_and_record_changes(&root, &mut plan.files)?;
+    record.plan_and_record_writes(&root, &mut plan.files)?;
     let file_outcomes = record.write_changed_files(&root, args.runtime, &plan.files)?;
     if let Err(error) = save_image_list(&setup).await {
         lines.push(format!(

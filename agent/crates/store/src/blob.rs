@@ -338,7 +338,7 @@ impl Blob {
     }
 
     /// Returns whether this is the store's current blob for its task.
-    pub(super) fn is_in_store_index(&self) -> bool {
+    pub(super) fn is_current_in_store(&self) -> bool {
         self.context
             .store
             .upgrade()

@@ -83,13 +83,13 @@ pub struct Store {
     pub(crate) opened_for_write: Mutex<BTreeSet<TaskId>>,
     /// The last blob whose files were checked for existence by [`Store::sweep`], the periodic
     /// clean-up. The next sweep continues after that blob.
-    pub(crate) files_checked_up_to: Mutex<Option<TaskId>>,
+    pub(crate) last_existence_checked_task: Mutex<Option<TaskId>>,
     /// Tells the subscribers of [`Store::subscribe_to_removals`] about the blobs that have left the
     /// store.
     pub(crate) removal_sender: broadcast::Sender<TaskId>,
     /// The blobs in the runtime's store that are needed soon, and so are to be imported (read,
     /// verified and signed) first. See [`Store::request_import`].
-    pub(crate) import_requests: broadcast::Sender<TaskId>,
+    pub(crate) runtime_blob_import_requests: broadcast::Sender<TaskId>,
     /// The runtime's files that do not match their digests, with the times of their last change.
     /// Such a file is not imported on request until it changes.
     pub(crate) corrupt_runtime_files: Mutex<BTreeMap<TaskId, SystemTime>>,
@@ -124,7 +124,7 @@ pub(crate) struct StoreContext {
     /// Limits the concurrent disk reads on blocking threads.
     pub(crate) blocking_read_permits: tokio::sync::Semaphore,
     /// The bytes in the write buffer.
-    pub(crate) buffer_usage: BufferUsage,
+    pub(crate) write_buffer_usage: BufferUsage,
     /// Detects a slow or hanging disk.
     pub(crate) disk_latency: DiskLatency,
     /// Whether readers wait for a slow disk, so that no blob becomes stream-only. See
@@ -144,7 +144,7 @@ pub(crate) struct StoreContext {
     /// The disk space of deleted files that are still open.
     pub(crate) deleted_open_file_space: DeletedOpenFileSpace,
     /// The number of blobs that were not stored because the disk was too slow.
-    pub(crate) slow_disk_drop_count: AtomicU64,
+    pub(crate) slow_disk_dropped_blob_count: AtomicU64,
     /// Says which new blobs may be dropped instead of written. Until this rule is set, no blob
     /// counts as redundant.
     pub(crate) redundancy_rule: OnceLock<RedundancyRule>,

@@ -34,7 +34,7 @@ pub(super) struct Guarantee {
     pub(super) guarantor: NodeId,
     /// Whether the member vouches that the bytes match the proof's digest, which it does by signing
     /// their midstates. Otherwise it vouches only for the proof's signature.
-    pub(super) covers_digest: bool,
+    pub(super) has_signed_midstates: bool,
 }
 
 /// The guarantees of a blob's pieces. They are not saved, because a restarted agent verifies every
@@ -53,7 +53,7 @@ impl Guarantees {
         let empty_bitmap = || Bitmap::new(piece_count);
         let of_guarantor = self.by_guarantor.entry(guarantee.guarantor);
         of_guarantor.or_insert_with(empty_bitmap).insert(piece);
-        if guarantee.covers_digest {
+        if guarantee.has_signed_midstates {
             self.unconfirmed
                 .get_or_insert_with(empty_bitmap)
                 .insert(piece);

@@ -38,7 +38,7 @@ pub struct CacheHealth {
     /// The free bytes on the file system, if it reports them.
     pub free_bytes: Option<u64>,
     /// The number of blobs that were not stored because the disk was too slow.
-    pub slow_disk_drop_count: u64,
+    pub slow_disk_dropped_blob_count: u64,
 }
 
 impl Store {
@@ -91,7 +91,10 @@ impl Store {
             used_bytes,
             max_bytes,
             free_bytes,
-            slow_disk_drop_count: self.context.slow_disk_drop_count.load(Ordering::Relaxed),
+            slow_disk_dropped_blob_count: self
+                .context
+                .slow_disk_dropped_blob_count
+                .load(Ordering::Relaxed),
         }
     }
 
@@ -109,7 +112,7 @@ impl Store {
         tracing::info!(blobs = found.len(), dir = %directory.path().display(), "the cache is open");
         let mut index = lock(&self.index);
         for (task, blob) in found {
-            self.record_growth(blob.geometry().length());
+            self.record_cache_growth(blob.geometry().length());
             // If the directory was replaced, the index (the table of all blobs) may still have a
             // blob of this task from the previous directory. That blob stays in the index, because
             // it may be in use.
@@ -129,7 +132,7 @@ impl Store {
     }
 
     /// Checks the disk and logs any change in its state.
-    pub(super) fn check_disk(&self) -> Result<(), StoreError> {
+    pub(super) fn check_disk_is_writable(&self) -> Result<(), StoreError> {
         let result = self.reopen_and_test_disk();
         self.set_unwritable_reason(result.as_ref().err());
         result
@@ -174,7 +177,7 @@ impl Store {
     /// are missing, so an emptied directory is noticed in one sweep. The caller holds the disk
     /// lock.
     pub(super) fn remove_blobs_with_deleted_files(&self) {
-        let mut checked_up_to = lock(&self.files_checked_up_to);
+        let mut checked_up_to = lock(&self.last_existence_checked_task);
         loop {
             let unused: Vec<Arc<Blob>> = {
                 let index = lock(&self.index);
@@ -212,14 +215,14 @@ impl Store {
             );
         }
         for blob in &missing {
-            self.remove_missing(blob.task());
+            self.remove_blob_missing_from_disk(blob.task());
         }
         missing.len()
     }
 
     /// Removes a blob whose files were deleted, and notifies those who subscribe to removals. The
     /// caller holds the disk lock.
-    pub(super) fn remove_missing(&self, task: &TaskId) {
+    pub(super) fn remove_blob_missing_from_disk(&self, task: &TaskId) {
         let blob = lock(&self.index).remove(task);
         if let Some(blob) = blob {
             self.delete_blob_files(&blob);
@@ -234,7 +237,7 @@ impl Store {
     pub(super) fn remove_invalid(&self, blob: &Blob) {
         let _disk_guard = lock(&self.context.disk_lock);
         if self.is_indexed(blob) {
-            self.remove_missing(blob.task())
+            self.remove_blob_missing_from_disk(blob.task())
         } else {
             blob.update_state(BlobState::mark_gone)
         }

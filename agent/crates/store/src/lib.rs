@@ -105,7 +105,7 @@ pub use self::read::BlobReader;
 pub use self::runtime_blobs::RuntimeBlob;
 pub use self::saved::SavedFile;
 pub use self::state::{BlobProgress, BlobStatus};
-pub use self::stream_only::EarlyEnd;
+pub use self::stream_only::TruncatedBlobExit;
 pub use self::verify::HashedBytes;
 
 use self::directory::{CacheArea, CacheDirectory};
@@ -163,7 +163,7 @@ impl Store {
                 piece_cache: PieceCache::new(settings.piece_cache_bytes),
                 buffers: Arc::default(),
                 blocking_read_permits: tokio::sync::Semaphore::new(read::BLOCKING_READS_MAX),
-                buffer_usage: BufferUsage::default(),
+                write_buffer_usage: BufferUsage::default(),
                 disk_latency: disk_latency::DiskLatency::default(),
                 requires_every_blob_cached: AtomicBool::new(false),
                 last_piece_received_at: Mutex::new(clock::now()),
@@ -171,7 +171,7 @@ impl Store {
                 open_runtime_file_count: AtomicUsize::new(0),
                 released_reservation_bytes: AtomicU64::new(0),
                 deleted_open_file_space: closing::DeletedOpenFileSpace::default(),
-                slow_disk_drop_count: AtomicU64::default(),
+                slow_disk_dropped_blob_count: AtomicU64::default(),
                 redundancy_rule: OnceLock::new(),
                 write_and_sync_lock: tokio::sync::Mutex::default(),
                 jobs: TaskTracker::new(),
@@ -184,9 +184,11 @@ impl Store {
                 context: Arc::new(context),
                 index: Mutex::default(),
                 opened_for_write: Mutex::default(),
-                files_checked_up_to: Mutex::default(),
+                last_existence_checked_task: Mutex::default(),
                 corrupt_runtime_files: Mutex::default(),
-                import_requests: broadcast::Sender::new(runtime_blobs::IMPORT_BACKLOG_MAX),
+                runtime_blob_import_requests: broadcast::Sender::new(
+                    runtime_blobs::IMPORT_BACKLOG_MAX,
+                ),
                 removal_sender: broadcast::Sender::new(REMOVAL_BACKLOG),
                 unwritable_reason: Mutex::default(),
                 free_bytes_after_sweep: AtomicU64::new(u64::MAX),
@@ -237,7 +239,7 @@ impl Store {
 
     /// Like [`Self::discard`], but [`Self::subscribe_to_removals`] reports the removal. Use this
     /// for a blob that peers may know of.
-    pub fn discard_and_report(&self, task: &TaskId) {
+    pub fn discard_and_notify_subscribers(&self, task: &TaskId) {
         self.discard(task);
         // Having no subscriber is not an error.
         let _ = self.removal_sender.send(*task);
@@ -317,8 +319,8 @@ impl Store {
     }
 
     /// Subscribes to the tasks whose blobs leave the store: they are evicted, passed to
-    /// [`Self::discard_and_report`] or dropped from the write buffer, or another program has
-    /// deleted their files.
+    /// [`Self::discard_and_notify_subscribers`] or dropped from the write buffer, or another
+    /// program has deleted their files.
     #[must_use]
     pub fn subscribe_to_removals(&self) -> broadcast::Receiver<TaskId> {
         self.removal_sender.subscribe()
@@ -351,7 +353,7 @@ impl Store {
         // pieces.
         self.trim_unused_reservations();
         let _disk = lock(&self.context.disk_lock);
-        let disk_status = self.check_disk();
+        let disk_status = self.check_disk_is_writable();
         self.remove_blobs_with_deleted_files();
         if matches!(disk_status, Err(StoreError::Unwritable { .. })) {
             // Nothing is evicted, because an unwritable disk would not let the files be removed.
@@ -471,8 +473,8 @@ impl Store {
             });
             let mut candidate_list = Vec::with_capacity(index.len());
             candidate_list.extend(candidates);
-            // The sum is exact now, and `record_growth` keeps it an upper bound. While the bound is
-            // within the limits, a new blob needs no scan of the index.
+            // The sum is exact now, and `record_cache_growth` keeps it an upper bound. While the
+            // bound is within the limits, a new blob needs no scan of the index.
             self.used_bytes_upper_bound
                 .store(evict::sum_of_bytes(&candidate_list), Ordering::Relaxed);
             let chosen = choose(candidate_list);

@@ -76,7 +76,7 @@ impl PieceCache {
             return;
         }
         let mut cache = lock(&self.cache);
-        let key = (blob, piece.piece());
+        let key = (blob, piece.index());
         let replaced = cache.pieces.put(
             key,
             CachedPiece {

@@ -87,7 +87,7 @@ impl BlobFiles {
 
     /// Returns the offset of a piece's record in the journal.
     fn slot_offset(&self, piece: PieceIndex) -> u64 {
-        journal::proofs_end(&self.geometry) + u64::from(piece.0) * RECORD_BYTES as u64
+        journal::records_end(&self.geometry) + u64::from(piece.0) * RECORD_BYTES as u64
     }
 
     /// Returns all records, saved or unsaved, in the layout that they have in a journal. Blocking.

@@ -53,7 +53,7 @@ pub(super) struct BlobFiles {
     /// The pieces that are in neither file yet.
     buffer: OnceLock<WriteBuffer>,
     /// Locked while a piece moves out of the buffer, so that the move cannot restore a journal
-    /// record that `erase_record` erases at the same time.
+    /// record that `erase_piece_record` erases at the same time.
     flush_lock: Mutex<()>,
     /// The pieces that were verified recently. A *check* is one such verification (see `checks`).
     checked: Mutex<CheckedPieces>,
@@ -328,7 +328,7 @@ impl BlobFiles {
     }
 
     /// Returns whether a piece could go to the buffer if that had room.
-    pub(super) fn is_buffer_open(&self) -> bool {
+    pub(super) fn is_still_buffering(&self) -> bool {
         self.buffer.get().is_some_and(WriteBuffer::is_open)
     }
 
@@ -361,7 +361,7 @@ impl BlobFiles {
         verified: &VerifiedPiece,
         fill_limit: BufferFillLimit,
     ) -> bool {
-        let piece = verified.piece();
+        let piece = verified.index();
         let buffer = self.buffer.get();
         let fits = buffer.is_some_and(|buffer| buffer.try_store(verified, fill_limit));
         if fits {
@@ -373,13 +373,13 @@ impl BlobFiles {
     /// Writes a piece to the files.
     pub(super) fn write(&self, verified: &VerifiedPiece) -> io::Result<()> {
         self.write_to_disk(verified)?;
-        self.set_checked(verified.piece(), Instant::now());
+        self.set_checked(verified.index(), Instant::now());
         Ok(())
     }
 
     /// Writes a piece's bytes, then its record.
     fn write_to_disk(&self, verified: &VerifiedPiece) -> io::Result<()> {
-        let piece = verified.piece();
+        let piece = verified.index();
         let proof = verified.proof();
         let bytes = verified.bytes();
         self.change_data_file(|file| file.write_all_at(bytes, self.geometry.offset(piece)))?;
@@ -424,13 +424,13 @@ impl BlobFiles {
         // piece that is flushed meanwhile is not missed.
         let buffered = self.buffer.get().map(WriteBuffer::proofs);
         let mut proofs = buffered.unwrap_or_default();
-        let bytes = read_journal(&self.journal, journal::proofs_end(&self.geometry))?;
+        let bytes = read_journal(&self.journal, journal::records_end(&self.geometry))?;
         proofs.extend(journal::read_records(&self.task, &self.geometry, &bytes));
         Ok(proofs.into_iter().collect())
     }
 
     /// Erases the record of a piece, and also its midstates and its copy in the write buffer.
-    pub(super) fn erase_record(&self, piece: PieceIndex) -> io::Result<()> {
+    pub(super) fn erase_piece_record(&self, piece: PieceIndex) -> io::Result<()> {
         let _flushing = lock(&self.flush_lock);
         lock(&self.checked).remove(piece);
         self.erase_midstates(piece);
@@ -466,7 +466,7 @@ impl BlobFiles {
     /// Forgets the checks if they are too old, as closing and reopening the files would. Call it
     /// for files that stay open while no reader uses them, as `writeback` keeps those of an
     /// offloaded blob.
-    pub(super) fn expire_checks(&self) {
+    pub(super) fn expire_old_verifications(&self) {
         lock(&self.checked).expire();
     }
 

@@ -100,7 +100,7 @@ fn relocate(
         let _disk_guard = lock(&blob.context.disk_lock);
         let should_move =
             blob.with_state(|state| state.status() == expected_status && state.area == from);
-        if !should_move || !blob.is_in_store_index() {
+        if !should_move || !blob.is_current_in_store() {
             return Ok(());
         }
         let directory = &blob.context.directory;
@@ -145,7 +145,7 @@ pub(super) fn poison(
     blob.context.piece_cache.remove_blob(blob.id);
     tracing::warn!(task = %blob.task(), "a blob does not match its digest");
     // If the blob has left the store, the file names may belong to a new blob for the same task.
-    if blob.is_in_store_index()
+    if blob.is_current_in_store()
         && let Err(error) = blob
             .context
             .directory
@@ -194,7 +194,7 @@ pub(super) fn drop_corrupt_piece(blob: &Blob, files: &BlobFiles, piece: PieceInd
         piece = piece.0,
         "a cached piece is corrupt and was dropped"
     );
-    if let Err(error) = files.erase_record(piece) {
+    if let Err(error) = files.erase_piece_record(piece) {
         // The piece's record in the journal still does not match the bytes, so the corruption will
         // be detected again.
         tracing::warn!(task = %blob.task(), %error, "the journal of a blob cannot be written");

@@ -28,7 +28,7 @@ use super::error::StoreError;
 use super::partial::BlobFiles;
 use super::publish;
 use super::state::BlobProgress;
-use super::stream_only::EarlyEnd;
+use super::stream_only::TruncatedBlobExit;
 use super::verify::{self, VerifiedRange};
 
 /// Limit on the chunks that blocking threads read from disk at a time. Further readers wait.
@@ -53,7 +53,7 @@ pub struct BlobReader {
     /// The offset in the blob at which the range ends.
     end: u64,
     starts_at_first_byte: bool,
-    /// Whether [`Self::end_early`] has shortened the range.
+    /// Whether [`Self::end_early_if_truncated`] has shortened the range.
     is_shortened: bool,
     /// The bytes just before `offset` that were streamed before their piece was stored.
     unverified_chunks: Vec<Bytes>,
@@ -119,7 +119,7 @@ impl BlobReader {
     /// this shortens a range that reaches the end of the blob, and returns the new end. The caller
     /// must get the rest elsewhere. If the range starts at the first byte, the caller must also
     /// hash that rest and check the digest. Cancel safe.
-    pub async fn end_early(&mut self) -> Option<EarlyEnd> {
+    pub async fn end_early_if_truncated(&mut self) -> Option<TruncatedBlobExit> {
         if !self.reaches_end() || self.offset == self.end || !self.unverified_chunks.is_empty() {
             return None;
         }
@@ -136,7 +136,7 @@ impl BlobReader {
             .blob
             .with_state(|state| state.is_truncation_in_effect())
         {
-            EarlyEnd {
+            TruncatedBlobExit {
                 offset,
                 hasher: None,
             }
@@ -179,7 +179,7 @@ impl BlobReader {
     /// Returns whether the piece that the reader waits for may be streamed as it arrives. That is
     /// forbidden for the blob's last piece if the range starts at the first byte. It is forbidden
     /// for all pieces with `verify_before_stream`, and while the blob is truncated (see
-    /// [`Self::end_early`]).
+    /// [`Self::end_early_if_truncated`]).
     #[must_use]
     pub fn may_stream_unverified(&self) -> bool {
         // Unverified bytes never span two pieces: those of one piece must be compared before the
@@ -270,7 +270,8 @@ impl BlobReader {
     /// Returns `chunk`, or a copy of it if stalled clients keep too many large buffers alive.
     fn copy_if_memory_is_short(&self, chunk: Bytes) -> Bytes {
         let context = &self.blob.context;
-        if context.buffers.in_use_bytes() <= context.buffer_usage.bytes() + RETAINED_BYTES_MAX {
+        if context.buffers.in_use_bytes() <= context.write_buffer_usage.bytes() + RETAINED_BYTES_MAX
+        {
             return chunk;
         }
         // Concatenating a single chunk copies it into a new buffer.
@@ -390,9 +391,9 @@ impl BlobReader {
             if piece < state.freed_before {
                 return Err(StoreError::BlobIsTransient);
             }
-            // The caller of `end_early` checks the digest with the hash state that it got then. If
-            // a piece was lost and fetched again since, that state has hashed the piece's old
-            // bytes, so the new bytes would go unchecked.
+            // The caller of `end_early_if_truncated` checks the digest with the hash state that it
+            // got then. If a piece was lost and fetched again since, that state has hashed the
+            // piece's old bytes, so the new bytes would go unchecked.
             if self.is_shortened && state.lost_piece_count() > self.lost_piece_count_at_start {
                 return Err(StoreError::PieceLost);
             }

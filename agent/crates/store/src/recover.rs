@@ -216,7 +216,7 @@ fn recover_partial(
             stored_pieces.insert(piece);
         } else {
             dropped += 1;
-            files.erase_record(piece)?;
+            files.erase_piece_record(piece)?;
         }
     }
     if dropped > 0 {

@@ -53,7 +53,7 @@ impl Reservation {
 
     /// Returns the bytes by which the reservation must grow to cover the planned pieces. The size
     /// to which it grows is a multiple of [`STEP_BYTES`], or the blob's length.
-    pub(super) fn missing_bytes(&self) -> u64 {
+    pub(super) fn bytes_to_reserve(&self) -> u64 {
         match self.planned_bytes() {
             planned if planned <= self.reserved_bytes => 0,
             planned => self.rounded(planned) - self.reserved_bytes,

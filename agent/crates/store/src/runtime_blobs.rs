@@ -86,13 +86,13 @@ impl Store {
     /// Asks for a runtime blob to be imported before all others.
     pub fn request_import(&self, task: TaskId) {
         // Without a runtime there is no receiver.
-        let _ = self.import_requests.send(task);
+        let _ = self.runtime_blob_import_requests.send(task);
     }
 
     /// Subscribes to the tasks that are passed to [`Self::request_import`].
     #[must_use]
     pub fn subscribe_to_import_requests(&self) -> broadcast::Receiver<TaskId> {
-        self.import_requests.subscribe()
+        self.runtime_blob_import_requests.subscribe()
     }
 
     /// Returns the runtime's copy of a task if that copy can be imported, and is not imported yet.
@@ -487,7 +487,7 @@ impl Store {
                 moved.inspect_err(|_| drop(directory.remove(CacheArea::Partial, digest)))?;
             let mut open_files = lock(&blob.files);
             blob.with_state(|state| state.area = CacheArea::Blobs);
-            self.record_growth(blob.geometry().length());
+            self.record_cache_growth(blob.geometry().length());
             original.set_replaced();
             // The next call of `blob.files()` then opens the copy.
             *open_files = Weak::new();

@@ -121,7 +121,7 @@ impl Store {
         is_length_certain: bool,
     ) -> Result<Arc<Blob>, StoreError> {
         let _disk_guard = lock(&self.context.disk_lock);
-        match self.check_disk() {
+        match self.check_disk_is_writable() {
             // Eviction may free enough space.
             Ok(()) | Err(StoreError::Full { .. }) => {}
             Err(error) => return Err(error),
@@ -176,7 +176,7 @@ impl Store {
         }
         if !blob.exists_on_disk() {
             drop(index);
-            self.remove_missing(task);
+            self.remove_blob_missing_from_disk(task);
             return Ok(None);
         }
         let has_same_length = existing_geometry.length() == geometry.length();
@@ -213,7 +213,7 @@ impl Store {
         let pending = self.map_blobs_being_written(|blob| {
             blob.with_state(|state| {
                 (clock::since(state.provisional_since?) < PROVISIONAL_TTL)
-                    .then(|| state.reservation.missing_bytes())
+                    .then(|| state.reservation.bytes_to_reserve())
             })
         });
         pending.into_iter().sum()
@@ -266,7 +266,7 @@ impl Store {
     /// Notes that the blobs in the cache have grown by up to `bytes`, so that
     /// `used_bytes_upper_bound` stays an upper bound on their total size. The caller holds the disk
     /// lock.
-    pub(super) fn record_growth(&self, bytes: u64) {
+    pub(super) fn record_cache_growth(&self, bytes: u64) {
         let bound = self.used_bytes_upper_bound.load(Ordering::Relaxed);
         self.used_bytes_upper_bound
             .store(bound.saturating_add(bytes), Ordering::Relaxed);
@@ -368,7 +368,7 @@ impl Blob {
         // Another thread may have reserved the space while this one waited for the lock.
         let (missing_bytes, is_wanted_whole) = self.with_state(|state| {
             (
-                state.reservation.missing_bytes(),
+                state.reservation.bytes_to_reserve(),
                 state.reservation.is_for_whole_blob(),
             )
         });
@@ -390,13 +390,13 @@ impl Blob {
                 state.reservation.grow(missing_bytes);
                 state.provisional_since = None;
             });
-            store.record_growth(missing_bytes);
+            store.record_cache_growth(missing_bytes);
         }
         Ok(())
     }
 
     /// Returns whether the wanted pieces need more space than is reserved.
     fn lacks_space(&self) -> bool {
-        self.with_state(|state| state.reservation.missing_bytes() > 0)
+        self.with_state(|state| state.reservation.bytes_to_reserve() > 0)
     }
 }

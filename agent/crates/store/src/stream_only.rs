@@ -65,7 +65,7 @@ impl Drop for UpstreamWriteDelay<'_> {
 }
 
 /// The position at which a reader leaves a truncated blob.
-pub struct EarlyEnd {
+pub struct TruncatedBlobExit {
     /// The offset of the first byte that the reader does not get from this blob.
     pub offset: u64,
     /// The state of the blob's hash at that offset, if the reader began at the start of the blob.
@@ -119,7 +119,7 @@ impl Blob {
                 .is_some_and(|store| !store.is_pinned(self.task()))
             && self
                 .files_if_open()
-                .is_some_and(|files| files.is_buffer_open())
+                .is_some_and(|files| files.is_still_buffering())
     }
 
     /// Makes the blob transient, if it may become stream-only. Returns how many pieces should
@@ -132,7 +132,7 @@ impl Blob {
         if !has_whole_blob_reader {
             return None;
         }
-        let buffer_bytes = self.context.buffer_usage.bytes_max();
+        let buffer_bytes = self.context.write_buffer_usage.bytes_max();
         let window_bytes = WINDOW_BYTES_MAX.min(buffer_bytes / WINDOWS_PER_WRITE_BUFFER);
         let window_pieces = window_bytes / u64::from(self.geometry.piece_size().bytes());
         self.make_stream_only(|state| state.is_transient = true)
@@ -154,7 +154,7 @@ impl Blob {
     }
 
     /// If the blob may become stream-only, applies `set_kind`, which makes it transient or
-    /// truncated, and counts it in `slow_disk_drop_count`. Returns whether it did.
+    /// truncated, and counts it in `slow_disk_dropped_blob_count`. Returns whether it did.
     fn make_stream_only(&self, set_kind: impl FnOnce(&mut BlobState)) -> bool {
         let has_changed = self.with_state(|state| {
             let is_allowed = state.may_become_stream_only();
@@ -165,7 +165,7 @@ impl Blob {
         });
         if has_changed {
             self.context
-                .slow_disk_drop_count
+                .slow_disk_dropped_blob_count
                 .fetch_add(1, Ordering::Relaxed);
         }
         has_changed
@@ -182,7 +182,7 @@ impl Blob {
         &self,
         offset: u64,
         lost_piece_count_at_start: u64,
-    ) -> Option<EarlyEnd> {
+    ) -> Option<TruncatedBlobExit> {
         for _ in 0..HASH_POLLS_MAX {
             let hash_position = |state: &mut BlobState| {
                 let has_lost_piece = state.lost_piece_count() != lost_piece_count_at_start;
@@ -193,7 +193,7 @@ impl Blob {
                 (next_piece, _) if !self.geometry.contains(next_piece) => break,
                 (next_piece, hasher @ Some(_)) if self.geometry.offset(next_piece) >= offset => {
                     let offset = self.geometry.offset(next_piece);
-                    return Some(EarlyEnd { offset, hasher });
+                    return Some(TruncatedBlobExit { offset, hasher });
                 }
                 _ => sleep(HASH_POLL_INTERVAL).await,
             }
@@ -225,7 +225,7 @@ impl Store {
     /// more than half full.
     pub async fn wait_until_disk_is_behind(&self) {
         while self
-            .buffer_size_if_disk_is_behind()
+            .buffer_limit_if_disk_is_behind()
             .is_none_or(|buffer_bytes| self.buffered_bytes() <= buffer_bytes / 2)
         {
             sleep(DISK_POLL_INTERVAL).await;

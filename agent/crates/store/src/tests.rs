@@ -148,7 +148,7 @@ fn open(dir: &Path) -> Arc<Store> {
 
 /// Returns a rate limit that never waits.
 fn unlimited() -> RateLimit {
-    RateLimit::with_shared_rate(Arc::default())
+    RateLimit::with_adjustable_rate(Arc::default())
 }
 
 /// Returns an empty cache and its directory.

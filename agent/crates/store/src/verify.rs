@@ -114,7 +114,7 @@ impl HashedBytes {
             .or_else(|| find_guarantor(None))
             .map(|guarantor| Guarantee {
                 guarantor,
-                covers_digest,
+                has_signed_midstates: covers_digest,
             });
         let digest = if covers_digest {
             proof.digest
@@ -151,7 +151,7 @@ impl HashedBytes {
 /// A piece whose bytes match the proof that they came with.
 #[derive(Clone)]
 pub(super) struct VerifiedPiece {
-    piece: PieceIndex,
+    index: PieceIndex,
     proof: PieceProof,
     bytes: Bytes,
 }
@@ -173,8 +173,8 @@ impl From<io::Error> for CorruptPiece {
 }
 
 impl VerifiedPiece {
-    pub(super) fn piece(&self) -> PieceIndex {
-        self.piece
+    pub(super) fn index(&self) -> PieceIndex {
+        self.index
     }
 
     pub(super) fn proof(&self) -> &PieceProof {
@@ -196,8 +196,8 @@ impl VerifiedPiece {
         offset: u64,
         length: u64,
     ) -> VerifiedRange {
-        let offset_in_piece = (offset - geometry.offset(self.piece)) as usize;
-        let length = chunk_length(geometry, self.piece, offset, length);
+        let offset_in_piece = (offset - geometry.offset(self.index)) as usize;
+        let length = chunk_length(geometry, self.index, offset, length);
         VerifiedRange {
             bytes: self.bytes.slice(offset_in_piece..offset_in_piece + length),
         }
@@ -222,7 +222,7 @@ pub(super) fn check_received(
         return Err(StoreError::ProofMismatch { piece });
     }
     Ok(VerifiedPiece {
-        piece,
+        index: piece,
         proof: *proof,
         bytes: hashed.bytes,
     })
@@ -302,7 +302,7 @@ fn check_unless_recently_checked(
         && bytes.len() == files.geometry.piece_length(piece) as usize
     {
         return Ok(VerifiedPiece {
-            piece,
+            index: piece,
             proof,
             bytes,
         });

@@ -104,9 +104,10 @@ impl Blob {
         let length = bytes.length();
         let midstates = bytes.midstates.take();
         let guarantee = bytes.guarantee;
-        // A *guarantee* is what a voucher says about one piece. With `covers_digest`, the guarantor
-        // has signed the piece's midstates, and the bytes were checked only against those.
-        let is_unconfirmed = guarantee.is_some_and(|guarantee| guarantee.covers_digest);
+        // A *guarantee* is what a voucher says about one piece. With `has_signed_midstates`, the
+        // guarantor has signed the piece's midstates, and the bytes were checked only against
+        // those.
+        let is_unconfirmed = guarantee.is_some_and(|guarantee| guarantee.has_signed_midstates);
         let verified = verify::check_received(&self.geometry, piece, proof, bytes)?;
         // `dropped_pieces` has the pieces that were stored once and then removed, each with its
         // former digest if that is known. If such a piece comes back with bytes that may differ,
@@ -171,18 +172,20 @@ impl Blob {
             } else if state.delays_upstream_writes || state.is_truncation_in_effect() {
                 BufferFillLimit::PartialOverdraft
             } else if state.must_stay_cached {
-                BufferFillLimit::Half
+                BufferFillLimit::HalfBudget
             } else if is_behind {
                 BufferFillLimit::WholeBudget
             } else {
                 BufferFillLimit::Usual
             }
         });
-        let may_evict_others =
-            !matches!(fill_limit, BufferFillLimit::Half | BufferFillLimit::Usual);
+        let may_evict_others = !matches!(
+            fill_limit,
+            BufferFillLimit::HalfBudget | BufferFillLimit::Usual
+        );
         while !files.write_to_buffer(&piece, fill_limit) {
             let has_made_room = may_evict_others
-                && files.is_buffer_open()
+                && files.is_still_buffering()
                 && store
                     .as_ref()
                     .is_some_and(|store| store.evict_one_buffered_blob());

@@ -82,7 +82,7 @@ impl BufferUsage {
 pub(super) enum BufferFillLimit {
     /// At most half of the budget, for a blob that must stay in the cache. Such a blob cannot be
     /// dropped when other blobs need room, so it must not fill the buffer.
-    Half,
+    HalfBudget,
     /// The blob's normal limit, `WriteBuffer::usual_bytes_max`.
     Usual,
     /// The whole budget, while the disk is behind.
@@ -150,7 +150,7 @@ impl WriteBuffer {
     pub(super) fn try_store(&self, piece: &VerifiedPiece, fill_limit: BufferFillLimit) -> bool {
         let overdraft = OVERDRAFT_BYTES_MAX.min(self.budget_bytes / 4);
         let bytes_max = match fill_limit {
-            BufferFillLimit::Half => self.usual_bytes_max.min(self.budget_bytes / 2),
+            BufferFillLimit::HalfBudget => self.usual_bytes_max.min(self.budget_bytes / 2),
             BufferFillLimit::Usual => self.usual_bytes_max,
             BufferFillLimit::WholeBudget => self.budget_bytes,
             BufferFillLimit::PartialOverdraft => self.budget_bytes + overdraft / 4 * 3,
@@ -163,7 +163,7 @@ impl WriteBuffer {
             let usage = self.usage.clone();
             pieces
                 .buffered
-                .insert(piece.piece(), BufferedPiece { piece, usage });
+                .insert(piece.index(), BufferedPiece { piece, usage });
         }
         fits
     }

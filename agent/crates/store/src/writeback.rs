@@ -83,7 +83,11 @@ pub(super) fn begin_buffering(blob: &Arc<Blob>, files: &Arc<BlobFiles>) {
         return;
     }
     let all_buffers_bytes_max = context.settings.write_buffer_bytes;
-    let buffer = WriteBuffer::new(blob.task(), all_buffers_bytes_max, &context.buffer_usage);
+    let buffer = WriteBuffer::new(
+        blob.task(),
+        all_buffers_bytes_max,
+        &context.write_buffer_usage,
+    );
     if let Some(buffer) = buffer {
         files.set_buffer(buffer);
         schedule(blob, files);
@@ -163,7 +167,7 @@ impl WritebackJob {
             // keeps the runtime's file open for a long time, so it has to expire the old
             // verifications itself.
             if self.offloaded_at.is_some() {
-                self.files.expire_checks();
+                self.files.expire_old_verifications();
             }
             let is_in_runtime = self.is_in_runtime().await;
             let step = self.next_step(is_in_runtime);
@@ -475,7 +479,7 @@ impl Store {
     /// Returns the bytes in the write buffers of all blobs.
     #[must_use]
     pub fn buffered_bytes(&self) -> u64 {
-        self.context.buffer_usage.bytes()
+        self.context.write_buffer_usage.bytes()
     }
 
     /// Writes a blob into the cache now, from memory or from the runtime's file. It does not pin
@@ -535,10 +539,10 @@ impl Store {
     /// buffers together. The blobs in use need not wait for the disk as long as they all fit within
     /// that limit. Returns `None` if the disk keeps up, or after `require_every_blob_cached`.
     #[must_use]
-    pub fn buffer_size_if_disk_is_behind(&self) -> Option<u64> {
+    pub fn buffer_limit_if_disk_is_behind(&self) -> Option<u64> {
         let is_limited_by_disk = !self.context.requires_every_blob_cached()
             && self.context.disk_latency.is_behind(clock::now());
-        is_limited_by_disk.then(|| self.context.buffer_usage.bytes_max())
+        is_limited_by_disk.then(|| self.context.write_buffer_usage.bytes_max())
     }
 
     /// Frees memory for write buffers by dropping one unused blob: the least recently used, and a
@@ -580,7 +584,7 @@ impl Store {
             return false;
         }
         self.context
-            .slow_disk_drop_count
+            .slow_disk_dropped_blob_count
             .fetch_add(1, Ordering::Relaxed);
         files.clear_buffer();
         true

@@ -47,7 +47,7 @@ const TOKEN_FILE_VARIABLE: &str = "DARTER_ADMIN_TOKEN_FILE";
 /// `--help` shows the values of variables, and must not show a token.
 fn may_variable_hold_token() -> bool {
     std::env::var_os(TOKEN_FILE_VARIABLE)
-        .is_some_and(|value| darter_config::may_be_secret(value.as_ref()))
+        .is_some_and(|value| darter_config::may_be_secret_not_path(value.as_ref()))
 }
 
 impl AdminArgs {
@@ -131,8 +131,9 @@ impl AdminArgs {
         body: &Value,
     ) -> anyhow::Result<(StatusCode, Bytes)> {
         let read_token = |file: &PathBuf| {
-            std::fs::read_to_string(file)
-                .with_context(|| format!("{} cannot be read", darter_config::shown_path(file)))
+            std::fs::read_to_string(file).with_context(|| {
+                format!("{} cannot be read", darter_config::path_unless_secret(file))
+            })
         };
         let token = self.token_file.as_ref().map(read_token).transpose()?;
         let is_on_this_host = || host::has_address(self.admin.ip().to_canonical());

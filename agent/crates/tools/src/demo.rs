@@ -217,7 +217,7 @@ async fn start_and_measure(
         agent_count: options.agents,
         program,
         registry: upstream,
-        overrides: serde_json::Value::Null,
+        config_overrides: serde_json::Value::Null,
     };
     let cluster = started_cluster.insert(LocalCluster::start(&cluster_options, &subnet)?);
     cluster.wait_until_ready(READY_TIMEOUT).await?;

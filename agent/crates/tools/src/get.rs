@@ -75,7 +75,7 @@ pub(crate) enum Interruption {
     TimedOut,
     /// The process received Ctrl-C or another stop signal.
     #[error("stopped")]
-    Stopped,
+    StopSignal,
 }
 
 /// The state shared by all files of one invocation.
@@ -219,13 +219,13 @@ async fn run_interruptibly<T>(
         // If the work completes together with a signal or the deadline, its result wins.
         biased;
         done = work => Ok(done),
-        () = stopped => Err(Interruption::Stopped),
+        () = stopped => Err(Interruption::StopSignal),
         () = deadline => Err(Interruption::TimedOut),
     }
 }
 
 /// Returns the warnings to print before an invocation that bypasses the agent.
-fn direct_connection_warnings(options: &GetOptions) -> Vec<&'static str> {
+fn tls_option_warnings(options: &GetOptions) -> Vec<&'static str> {
     let mut lines = Vec::new();
     if options.insecure {
         lines.push(
@@ -255,7 +255,7 @@ pub fn run(args: &GetArgs) -> LocalBoxFuture<'_, ExitCode> {
             Ok(patterns) => patterns,
             Err(error) => return terminal::fail(&error),
         };
-        for line in direct_connection_warnings(options) {
+        for line in tls_option_warnings(options) {
             terminal::print_error(line);
         }
         // A model comes from the hub that the agent uses, unless the user has named another.
@@ -317,9 +317,9 @@ async fn run_single(
             model::token_advice(&context)
         )),
         Ok(Err(error)) => terminal::fail(&with_resume_hint(&error_chain(&error), &meter)),
-        Err(Interruption::Stopped) => {
+        Err(Interruption::StopSignal) => {
             terminal::print_error(&with_resume_hint(
-                &Interruption::Stopped.to_string(),
+                &Interruption::StopSignal.to_string(),
                 &meter,
             ));
             ExitCode::from(EXIT_STOPPED)
@@ -375,10 +375,10 @@ async fn fetch_and_describe(
 /// most machines run no agent.
 fn event_message(event: &TransferEvent<'_>) -> Option<String> {
     Some(match event {
-        TransferEvent::AgentAbandoned(BypassReason::Unreached, _)
+        TransferEvent::GaveUpOnAgent(BypassReason::Unreached, _)
         | TransferEvent::UsingAgent(_)
         | TransferEvent::UsingUpstream => return None,
-        TransferEvent::AgentAbandoned(_, cause) => format!("{cause}; falling back to the source"),
+        TransferEvent::GaveUpOnAgent(_, cause) => format!("{cause}; falling back to the source"),
         TransferEvent::Restarted => {
             "the partial file may be of another version: starting over".to_owned()
         }
@@ -404,7 +404,7 @@ fn result_line(
         (Some(BypassReason::Broken | BypassReason::Wrong), _) => {
             "from the source after the download through the agent failed".to_owned()
         }
-        (None, _) if meter.was_cached_at(started) => "from the agent's cache".to_owned(),
+        (None, _) if meter.was_cached_before(started) => "from the agent's cache".to_owned(),
         (None, Some(0)) => "from the source through the agent, 0 % from peers".to_owned(),
         (None, Some(percent)) => format!("{percent} % from peers"),
         // With `Endpoint`, the server that was asked as the upstream is itself an agent.

@@ -64,7 +64,7 @@ pub enum CertificateRefusal {
 }
 
 /// Creates this agent's certificate and TLS key.
-pub(super) fn certify(node_key: &NodeKey) -> Result<TlsCredentials, CertifyError> {
+pub(super) fn create_tls_credentials(node_key: &NodeKey) -> Result<TlsCredentials, CertifyError> {
     let pkcs8 = PrivatePkcs8KeyDer::from(node_key.pkcs8().map_err(|_| CertifyError)?);
     let key_pair = rcgen::KeyPair::from_pkcs8_der_and_sign_algo(&pkcs8, &rcgen::PKCS_ED25519)
         .map_err(|_| CertifyError)?;
@@ -171,7 +171,7 @@ pub(super) mod forge {
 
     /// The key of `node` in a certificate that claims the epoch and tag of `claimed`.
     pub(crate) fn with_tag_of(node: &NodeKey, claimed: &Signer) -> TlsCredentials {
-        let honest = certify(node).unwrap();
+        let honest = create_tls_credentials(node).unwrap();
         let PrivateKeyDer::Pkcs8(pkcs8) = &honest.key else {
             unreachable!("keys are PKCS#8")
         };
@@ -187,8 +187,8 @@ pub(super) mod forge {
     /// The certificate of `victim` with the private key of `node`.
     pub(crate) fn with_certificate_of(node: &NodeKey, victim: &NodeKey) -> TlsCredentials {
         TlsCredentials {
-            certificate: certify(victim).unwrap().certificate,
-            key: certify(node).unwrap().key,
+            certificate: create_tls_credentials(victim).unwrap().certificate,
+            key: create_tls_credentials(node).unwrap().key,
         }
     }
 }
@@ -210,7 +210,7 @@ mod tests {
     #[test]
     fn certificate_identifies_its_node() {
         let node = NodeKey::new(&cluster_keys(1), &KEY_BYTES, EPOCH).unwrap();
-        let credentials = certify(&node).unwrap();
+        let credentials = create_tls_credentials(&node).unwrap();
         assert_eq!(
             verify_member(&cluster_keys(1), &credentials.certificate, &[]),
             Ok(node.signer())
@@ -248,7 +248,7 @@ mod tests {
     fn rejects_malformed_certificates_and_those_without_the_extension() {
         let cluster_keys = cluster_keys(1);
         let node = NodeKey::new(&cluster_keys, &KEY_BYTES, EPOCH).unwrap();
-        let good = certify(&node).unwrap().certificate;
+        let good = create_tls_credentials(&node).unwrap().certificate;
         let chain = [good.clone()];
         assert_eq!(
             verify_member(&cluster_keys, &good, &chain),

@@ -3,7 +3,7 @@
 //! This crate is internal: its items may change in any release.
 //!
 //! A [`Transport`] has one UDP socket and, except in QUIC-only mode, one TCP listener on the same
-//! port. [`Transport::open`] and [`Transport::open_bulk`] open a stream to a peer, dialling a
+//! port. [`Transport::open`] and [`Transport::open_for_piece`] open a stream to a peer, dialling a
 //! connection if necessary. [`Transport::accept`] returns the streams that peers open. All three
 //! methods return only streams whose peer is authenticated.
 //!
@@ -254,7 +254,7 @@ impl Transport {
 
     /// Like [`Self::open`], but for the download of a piece. Uses TCP if the peer is reachable over
     /// TCP, unless the mode is QUIC only.
-    pub async fn open_bulk(&self, peer: Peer) -> Result<PeerStream, NetError> {
+    pub async fn open_for_piece(&self, peer: Peer) -> Result<PeerStream, NetError> {
         self.open_for(peer, TrafficClass::Bulk).await
     }
 
@@ -292,7 +292,7 @@ impl Transport {
             tcp::TcpOpenError::StillDialling => FallbackToQuicReason::Slow,
             tcp::TcpOpenError::PortClosed => FallbackToQuicReason::Closed,
             tcp::TcpOpenError::Silent => FallbackToQuicReason::Silent,
-            tcp::TcpOpenError::Full => FallbackToQuicReason::Full,
+            tcp::TcpOpenError::LimitReached => FallbackToQuicReason::Full,
             tcp::TcpOpenError::IdentityRejected(_) => FallbackToQuicReason::Refused,
             tcp::TcpOpenError::Broken => FallbackToQuicReason::Broken,
             // TCP to this peer has failed recently, so it was not tried again.

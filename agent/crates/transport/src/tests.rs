@@ -112,7 +112,7 @@ impl TransportNode {
                             | TcpOpenError::Silent
                             | TcpOpenError::StillDialling
                             | TcpOpenError::FailedRecently => NetError::Unreachable,
-                            TcpOpenError::Full => NetError::LimitReached,
+                            TcpOpenError::LimitReached => NetError::LimitReached,
                             TcpOpenError::Broken => NetError::Protocol,
                             TcpOpenError::TransportClosing => NetError::TransportClosed,
                         })

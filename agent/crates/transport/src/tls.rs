@@ -42,7 +42,7 @@ pub(super) type RefusalSlot = Arc<OnceLock<CertificateRefusal>>;
 impl TlsConfigs {
     /// Creates configurations that authenticate `node` as a member of the cluster of `keys`.
     pub(super) fn new(keys: Arc<ClusterKeys>, node: &NodeKey) -> Result<Self, CertifyError> {
-        Self::with_credentials(keys, identity::certify(node)?)
+        Self::with_credentials(keys, identity::create_tls_credentials(node)?)
     }
 
     pub(super) fn with_credentials(

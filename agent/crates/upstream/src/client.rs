@@ -318,7 +318,7 @@ impl Upstream {
     /// The request is retried once if the connection closes or dies before the response begins. A
     /// registry may close an idle connection just as it is reused, and a firewall may have
     /// forgotten the connection.
-    pub(crate) async fn send_repeatable(
+    pub(crate) async fn send_retrying_once(
         &self,
         request: Outgoing<'_>,
         body: Bytes,
@@ -360,7 +360,7 @@ impl Upstream {
         let credentials_hash = if target.is_verbatim {
             CredentialHash::of_verbatim_headers(&headers)
         } else {
-            purpose.connection_credentials(&target.uri, headers.clone())
+            purpose.connection_credentials_hash(&target.uri, headers.clone())
         };
         // The client library sets `Host` from the URI. Another value would reach a different
         // virtual host from the one that was checked and authorized.

@@ -275,7 +275,9 @@ impl Dialer {
     /// names. Blocks briefly to read that file.
     #[must_use]
     pub fn with_cluster_dns(mut self, resolv_conf: Option<&Path>) -> Self {
-        self.resolver = resolv_conf.map(Resolver::with_cluster).unwrap_or_default();
+        self.resolver = resolv_conf
+            .map(Resolver::with_cluster_dns)
+            .unwrap_or_default();
         self
     }
 
@@ -285,13 +287,13 @@ impl Dialer {
     /// See [`DialError`]. This function never returns the variants for TLS or for a proxy.
     pub async fn dial(&self, host: &str, port: u16) -> Result<TcpStream, DialError> {
         let host = canonical_host(host);
-        self.dial_checked(&host, port, self.is_configured(&host, port))
+        self.dial_allowed_address(&host, port, self.is_configured(&host, port))
             .await
     }
 
     /// Resolves a canonical host, and connects to an address that the filter allows. `may_be_local`
     /// allows loopback and link-local addresses.
-    async fn dial_checked(
+    async fn dial_allowed_address(
         &self,
         host: &str,
         port: u16,

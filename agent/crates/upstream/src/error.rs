@@ -165,7 +165,7 @@ impl UpstreamError {
     /// because no client would accept it. An unknown CA does not count, because the client may
     /// trust a CA that the agent lacks.
     #[must_use]
-    pub fn is_outage(&self) -> bool {
+    pub fn is_outage_or_rate_limit(&self) -> bool {
         let is_certificate_invalid = |error: &std::io::Error| {
             matches!(
                 tls_cause(error),

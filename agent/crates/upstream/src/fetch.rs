@@ -39,7 +39,7 @@ impl Upstream {
         length: u64,
     ) -> Result<RangeBody, UpstreamError> {
         let slot = self.acquire_slot(request).await?;
-        let mut body = self.fetch_without_slot(request, bytes, length).await?;
+        let mut body = self.fetch_without_queueing(request, bytes, length).await?;
         body._slot = slot;
         Ok(body)
     }
@@ -57,7 +57,7 @@ impl Upstream {
     /// waiting for. Those must not queue behind other fetches, such as prefetches, which may keep
     /// their slots for a long time. The number of responses to clients bounds the number of fetches
     /// without a slot.
-    pub async fn fetch_without_slot(
+    pub async fn fetch_without_queueing(
         &self,
         request: &UpstreamRequest,
         bytes: Range<u64>,
@@ -89,7 +89,7 @@ impl Upstream {
             Some(verbatim) => {
                 Box::pin(self.send_verbatim(request, verbatim, &bytes, length)).await?
             }
-            None => self.get_range_with_refresh(request, &bytes).await?,
+            None => self.get_range_with_token_refresh(request, &bytes).await?,
         };
         let response = followed.require_success(request).await?;
         check_range_response(&response, &bytes, length)?;

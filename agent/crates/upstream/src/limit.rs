@@ -14,7 +14,7 @@ use super::target::UpstreamTarget;
 /// Maximum number of concurrent fetches per scope; further ones wait. Each fetch holds a connection
 /// and its buffers. A run is one fetch, so this equals the swarm's limit on runs.
 /// Probes, and fetches that a client is waiting for, can bypass the limit with
-/// `Upstream::fetch_without_slot`.
+/// `Upstream::fetch_without_queueing`.
 pub const FETCHES_MAX: usize = darter_swarm::concurrency::RUNS_MAX;
 
 /// The number of scopes whose slots are stored. The least recently used scope is evicted. It gets
@@ -36,7 +36,7 @@ impl UpstreamLimits {
         // A URL that names no repository of a registry is a scope of its own.
         let repository =
             match RegistryPath::parse(target.uri.path()).filter(|path| !path.name.is_empty()) {
-                Some(path) => format!("{} {}", target.server, path.prefixed_repository()),
+                Some(path) => format!("{} {}", target.server, path.repository_with_path_prefix()),
                 None => target.uri.to_string(),
             };
         let scope = blake3::keyed_hash(credential.as_bytes(), repository.as_bytes());

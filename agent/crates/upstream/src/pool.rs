@@ -103,7 +103,7 @@ impl Purpose {
 
     /// Returns the hash of those credentials in `headers` that the server could tie to the
     /// connection.
-    pub(super) fn connection_credentials(
+    pub(super) fn connection_credentials_hash(
         self,
         url: &Uri,
         mut headers: HeaderMap,
@@ -116,7 +116,7 @@ impl Purpose {
         let is_root = path
             .as_ref()
             .is_some_and(|path| path.resource == Resource::Root);
-        let is_manifest_or_blob = path.as_ref().is_some_and(RegistryPath::is_content);
+        let is_manifest_or_blob = path.as_ref().is_some_and(RegistryPath::is_blob_or_manifest);
         // A password at the API root (`/v2/`) goes to the registry itself, and fetches no token.
         let requests_token =
             self == Self::TokenOrProbe && !is_root && has_only_auth_scheme("basic ");

@@ -94,7 +94,7 @@ impl Upstream {
     ///
     /// # Errors
     /// If a URL is unusable, there is no response, or there are too many redirects.
-    pub async fn send_to_realm(
+    pub async fn send_without_signing_in(
         &self,
         registry: &Uri,
         request: Request<Bytes>,
@@ -107,8 +107,8 @@ impl Upstream {
             .await
     }
 
-    /// Sends a request as [`Self::send_to_realm`] describes. The loop in the module `redirect`
-    /// cannot do that: it sends no body, and it follows redirects to other servers.
+    /// Sends a request as [`Self::send_without_signing_in`] describes. The loop in the module
+    /// `redirect` cannot do that: it sends no body, and it follows redirects to other servers.
     async fn send_following_same_server_redirects(
         &self,
         registry: &UpstreamTarget,
@@ -135,7 +135,7 @@ impl Upstream {
                 authorization: password,
                 client_certificate,
             };
-            let mut response = self.send_repeatable(request, body.clone()).await?;
+            let mut response = self.send_retrying_once(request, body.clone()).await?;
             strip_hop_by_hop(response.headers_mut());
             if is_outside_registry {
                 response.headers_mut().remove(SET_COOKIE);

@@ -103,7 +103,7 @@ impl Upstream {
     /// target, or the target fails, the upstream is asked. Do not use this for a request whose
     /// headers the client has signed, as an S3 client does (`UpstreamRequest::verbatim`), because
     /// this function changes the headers.
-    pub async fn get_ranges_from_cached_target(
+    pub async fn get_ranges_via_cached_redirect(
         &self,
         request: &UpstreamRequest,
         ranges: &[Range<u64>],
@@ -474,7 +474,7 @@ fn is_at(url: &Uri, destination: &str) -> bool {
 
 /// Returns a redirect to `url`, if that is a blob or a manifest of another registry.
 fn redirect_to_registry(url: &Uri, by_requested_server: bool) -> Option<Response<Bytes>> {
-    if by_requested_server || !RegistryPath::parse(url.path())?.is_content() {
+    if by_requested_server || !RegistryPath::parse(url.path())?.is_blob_or_manifest() {
         return None;
     }
     let redirect = Response::builder().status(StatusCode::TEMPORARY_REDIRECT);

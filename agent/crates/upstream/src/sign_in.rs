@@ -96,7 +96,7 @@ impl Upstream {
             authorization: None,
             client_certificate: auth.certificate,
         };
-        self.send_repeatable(request, Bytes::new()).await
+        self.send_retrying_once(request, Bytes::new()).await
     }
 
     /// Counts a client's request towards an *image pull*, a client's series of requests for one
@@ -191,14 +191,14 @@ impl Upstream {
             | Credentials::ForwardedWithTokenRefresh(_)
             | Credentials::Withheld => None,
             Credentials::Anonymous => {
-                let path =
-                    RegistryPath::parse(target.uri.path()).filter(RegistryPath::is_content)?;
-                Some((PasswordSource::None, path.prefixed_repository()))
+                let path = RegistryPath::parse(target.uri.path())
+                    .filter(RegistryPath::is_blob_or_manifest)?;
+                Some((PasswordSource::None, path.repository_with_path_prefix()))
             }
             Credentials::Delegated(delegation) => {
                 let path = RegistryPath::parse(target.uri.path());
                 let repository = path
-                    .map(|path| path.prefixed_repository())
+                    .map(|path| path.repository_with_path_prefix())
                     .unwrap_or_default();
                 Some((PasswordSource::Delegation(delegation), repository))
             }
@@ -593,7 +593,9 @@ impl SignedInRead<'_> {
             authorization,
             client_certificate: self.certificate,
         };
-        self.upstream.send_repeatable(request, Bytes::new()).await
+        self.upstream
+            .send_retrying_once(request, Bytes::new())
+            .await
     }
 
     async fn send_without_authorization(&self) -> Result<Response<Incoming>, UpstreamError> {

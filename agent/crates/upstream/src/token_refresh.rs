@@ -43,7 +43,7 @@ impl Upstream {
 
     /// Requests a range. If the registry refuses the client's token and the token can be refreshed,
     /// the agent signs in and requests the range again.
-    pub(crate) async fn get_range_with_refresh(
+    pub(crate) async fn get_range_with_token_refresh(
         &self,
         request: &UpstreamRequest,
         range: &Range<u64>,
@@ -51,7 +51,7 @@ impl Upstream {
         let ranges = std::slice::from_ref(range);
         // A *cached target* is the URL to which the registry has recently redirected this request.
         // Without one, the registry itself is asked.
-        let response = self.get_ranges_from_cached_target(request, ranges).await?;
+        let response = self.get_ranges_via_cached_redirect(request, ranges).await?;
         if !is_refused_by_registry(&response) {
             return Ok(response);
         }
@@ -107,7 +107,7 @@ impl Upstream {
             return None;
         }
         let result = self
-            .get_ranges_from_cached_target(&delegated_request, ranges)
+            .get_ranges_via_cached_redirect(&delegated_request, ranges)
             .await;
         let refusal = match &result {
             Ok(response) if is_refused_by_registry(response) => head_of(response),

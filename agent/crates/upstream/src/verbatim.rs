@@ -51,7 +51,7 @@ impl Upstream {
             authorization: None,
             client_certificate: request.auth.certificate,
         };
-        let response = self.send_repeatable(outgoing, Bytes::new()).await?;
+        let response = self.send_retrying_once(outgoing, Bytes::new()).await?;
         Ok(FollowedResponse {
             response,
             by_requested_server: true,

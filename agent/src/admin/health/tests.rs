@@ -29,7 +29,7 @@ fn well() -> NodeHealth {
         certificate_check: None,
         cache: store::CacheHealth {
             fault: None,
-            slow_disk_drop_count: 0,
+            slow_disk_dropped_blob_count: 0,
             used_bytes: GIB * 5 / 4,
             max_bytes: 20 * GIB,
             free_bytes: Some(55 * GIB),
@@ -42,7 +42,7 @@ fn well() -> NodeHealth {
             })
             .into(),
         hijack_hosts: Vec::new(),
-        registries_refusing_at_mirror: Vec::new(),
+        registries_with_failed_sign_in: Vec::new(),
         mirrors_with_credentials: Vec::new(),
         runtime_summary: Some("docker has used this agent for quay.io".to_owned()),
         is_runtime_configured: true,
@@ -191,7 +191,7 @@ fn failed_checks_include_advice() {
 #[test]
 fn a_refusal_at_a_mirror_warns_against_credentials_for_it() {
     let health = NodeHealth {
-        registries_refusing_at_mirror: vec!["registry.example.org".to_owned()],
+        registries_with_failed_sign_in: vec!["registry.example.org".to_owned()],
         ..well()
     };
     let message = failures(&health).concat();

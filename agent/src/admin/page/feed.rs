@@ -186,6 +186,6 @@ fn recent_rows(ended_pulls: &[EndedPull]) -> Vec<serde_json::Value> {
         row
     };
     let no_running_pulls = [];
-    let summaries = PullSummary::group(&no_running_pulls, ended_pulls);
+    let summaries = PullSummary::group_by_image_or_model(&no_running_pulls, ended_pulls);
     summaries.iter().take(PULLS_MAX).map(row).collect()
 }

@@ -119,7 +119,10 @@ impl NodeActivity {
         };
         let running_pulls = [];
         Self {
-            pulls: PullSummary::group(&running_pulls, &select_pulls(query, pulls)),
+            pulls: PullSummary::group_by_image_or_model(
+                &running_pulls,
+                &select_pulls(query, pulls),
+            ),
             misses: missed.into_iter().filter(is_match).map(to_miss).collect(),
             outages: select_outages(query, outages),
             ..Self::empty_for_node("this node")
@@ -172,7 +175,7 @@ impl AdminState {
         let mut problems = NodeHealth::collect(self).failures();
         problems.retain(|check| SHARING_CHECKS.contains(&check.name.as_str()));
         let mut activity = NodeActivity {
-            pulls: PullSummary::group(&running, &ended),
+            pulls: PullSummary::group_by_image_or_model(&running, &ended),
             misses: select_misses(query, &misses.records()),
             challenges: select_challenges(query, misses.challenges.unanswered()),
             outages: select_outages(query, OutagesView::from_log(&self.metrics.outages)),
@@ -181,7 +184,7 @@ impl AdminState {
         };
         if activity.pulls.is_empty() {
             activity.cached_bytes = self.cached_bytes(query);
-            let mut tunnels = self.metrics.tunnels.bytes_by_host();
+            let mut tunnels = self.metrics.blind_tunnels.bytes_by_host();
             tunnels.retain(|host, bytes| query.matches_tunnel(host, *bytes));
             activity.tunnelled_hosts = tunnels.into_keys().collect();
         }

@@ -5,7 +5,7 @@ use darter_common::host::DOCKER_HUB_HOSTS;
 use darter_common::image::ImageReference;
 use darter_common::model::{self, Model};
 
-use crate::admin::health::LAYER_TRAFFIC_BYTES_MIN;
+use crate::admin::health::LARGE_DOWNLOAD_BYTES_MIN;
 
 /// The fewest hex digits that a digest in a query may have. A shorter prefix might also match the
 /// pulls of other images.
@@ -15,7 +15,7 @@ const DIGEST_DIGITS_MIN: usize = 12;
 #[derive(Debug)]
 pub(crate) enum WhyQuery<'a> {
     /// An image, a repository, a file or a digest.
-    Item(ItemName<'a>),
+    ImageOrFile(ItemName<'a>),
     /// A model. The recorded names of a model's files are their URLs.
     Model(Model),
     /// An S3 bucket, and an object's key. A key that is empty or ends with a slash names a folder,
@@ -41,23 +41,23 @@ impl<'a> WhyQuery<'a> {
                 "give at least {DIGEST_DIGITS_MIN} hex digits of the digest"
             ));
         }
-        Ok(Self::Item(item))
+        Ok(Self::ImageOrFile(item))
     }
 
     /// Returns whether the query is a digest without a name.
     pub(crate) fn is_digest(&self) -> bool {
-        matches!(self, Self::Item(item) if item.path.is_empty())
+        matches!(self, Self::ImageOrFile(item) if item.path.is_empty())
     }
 
     /// Returns whether the query is the name of an image or a file.
     pub(crate) fn is_image_or_file_name(&self) -> bool {
-        matches!(self, Self::Item(_)) && !self.is_digest()
+        matches!(self, Self::ImageOrFile(_)) && !self.is_digest()
     }
 
     /// Returns whether the query is a digest alone, or the name of an image or a file without its
     /// host.
     pub(crate) fn lacks_host(&self) -> bool {
-        matches!(self, Self::Item(item) if item.host.is_none())
+        matches!(self, Self::ImageOrFile(item) if item.host.is_none())
     }
 
     /// Returns whether a pull or a cached task matches, by its task ID or by the recorded `name` of
@@ -65,7 +65,7 @@ impl<'a> WhyQuery<'a> {
     pub(crate) fn matches_task_or_name(&self, task_id: &str, name: &str) -> bool {
         let matches_task_id = matches!(
             self,
-            Self::Item(ItemName { digest: Some(digest), .. }) if task_id.starts_with(digest)
+            Self::ImageOrFile(ItemName { digest: Some(digest), .. }) if task_id.starts_with(digest)
         );
         matches_task_id || self.matches_name(name)
     }
@@ -82,7 +82,7 @@ impl<'a> WhyQuery<'a> {
     /// Returns whether the recorded `name` of an image or a file matches the query.
     pub(crate) fn matches_name(&self, name: &str) -> bool {
         match self {
-            Self::Item(item) => item.matches_name(name),
+            Self::ImageOrFile(item) => item.matches_name(name),
             Self::Model(model) => model.includes_url(name) || model.is_api_url(name),
             Self::S3Object(bucket, key) => {
                 let name = percent_encoding::percent_decode_str(name).decode_utf8_lossy();
@@ -104,8 +104,8 @@ impl<'a> WhyQuery<'a> {
     /// Returns whether the query names `host`. An image name without a registry names Docker Hub.
     pub(super) fn names_host(&self, host: &str) -> bool {
         match self {
-            Self::Item(item) if item.host.is_some() => item.matches_host(host),
-            Self::Item(_) => !self.is_digest() && DOCKER_HUB_HOSTS.contains(&host),
+            Self::ImageOrFile(item) if item.host.is_some() => item.matches_host(host),
+            Self::ImageOrFile(_) => !self.is_digest() && DOCKER_HUB_HOSTS.contains(&host),
             Self::Model(_) | Self::S3Object(..) => false,
         }
     }
@@ -116,8 +116,8 @@ impl<'a> WhyQuery<'a> {
     /// have served it.
     pub(super) fn matches_tunnel(&self, host: &str, tunnelled_bytes: u64) -> bool {
         match self {
-            Self::Item(_) => self.names_host(host),
-            Self::Model(_) | Self::S3Object(..) => tunnelled_bytes >= LAYER_TRAFFIC_BYTES_MIN,
+            Self::ImageOrFile(_) => self.names_host(host),
+            Self::Model(_) | Self::S3Object(..) => tunnelled_bytes >= LARGE_DOWNLOAD_BYTES_MIN,
         }
     }
 }

@@ -180,7 +180,7 @@ impl NodeState {
         let ended: Vec<EndedPull> = parse_or_default(&self.pulls);
         // The status does not show running pulls.
         let running: [EndedPull; 0] = [];
-        let mut pulls = PullSummary::group(&running, &ended);
+        let mut pulls = PullSummary::group_by_image_or_model(&running, &ended);
         let mut misses: Vec<MissView> = parse_or_default(&self.misses);
         if !is_verbose {
             pulls.truncate(SHOWN_PULLS_MAX);

@@ -133,7 +133,7 @@ impl<'a> WhyReport<'a> {
 
     /// Returns whether no node has any record of the name. A registry's challenge to a request that
     /// named no image counts as a record, because the client may have wanted this image.
-    pub(super) fn is_name_unknown(&self) -> bool {
+    pub(super) fn has_no_record_of_name(&self) -> bool {
         self.view.nodes.iter().all(|node| {
             node.pulls.is_empty()
                 && node.misses.is_empty()

@@ -97,7 +97,7 @@ pub(super) fn notes(report: &WhyReport<'_>) -> Vec<String> {
     let mut notes = upstream_reasons(report);
     notes.extend(speed_advice(report));
     notes.extend(OutagesView::merged(view.nodes.iter().map(|node| &node.outages)).lines());
-    if report.is_name_unknown() && report.tunnel_to_queried_host().is_none() {
+    if report.has_no_record_of_name() && report.tunnel_to_queried_host().is_none() {
         notes.extend(tunnelled_hosts_note(view));
         notes.extend(advice_without_pulls(report));
     }
@@ -184,12 +184,12 @@ fn advice_without_pulls(report: &WhyReport<'_>) -> Option<String> {
                     .to_owned(),
             );
         }
-        WhyQuery::Item(_) if has_failed_runtime_check => return None,
+        WhyQuery::ImageOrFile(_) if has_failed_runtime_check => return None,
         query if query.lacks_host() => "the name lacks a part of its path, the container runtime \
              already had it, or the runtime does not use darter for its registry. Give the whole \
              name, with its registry. `darter status` lists a node's recent pulls"
             .to_owned(),
-        WhyQuery::Item(_) => format!(
+        WhyQuery::ImageOrFile(_) => format!(
             "the container runtime already had it, or does not use darter for its registry. {}",
             advice::use_the_agent(Some(report.queried_name))
         ),

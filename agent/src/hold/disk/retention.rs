@@ -187,8 +187,8 @@ impl FolderDisk {
 
     /// Marks an entry as removed, so that no new pod gets it and all its revisions are old.
     pub(in crate::hold) fn mark_removed(&self, name: &str) -> io::Result<()> {
-        self.unpublish(name)?;
-        self.unstage(name)?;
+        self.unlink_current_revision(name)?;
+        self.discard_staged_files(name)?;
         ignore_not_found(fs::write(self.entry_directory(name).join("removed"), ""))
     }
 

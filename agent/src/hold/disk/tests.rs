@@ -48,7 +48,7 @@ impl Rig {
             });
         }
         self.disk.publish(name, &held)?;
-        self.disk.unstage(name)?;
+        self.disk.discard_staged_files(name)?;
         let record = HoldRecord {
             files: held,
             ..HoldRecord::default()

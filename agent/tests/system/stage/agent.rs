@@ -8,7 +8,7 @@ use std::process::{Output, Stdio};
 
 use darter_tools::client::RegistryClient;
 use darter_tools::demo::cluster::{
-    AgentProcess, command_without_user_env, disable_public_defaults,
+    AgentProcess, command_without_user_env, disable_default_internet_servers,
 };
 use darter_tracker::Digest;
 use http::{HeaderMap, Method, StatusCode};
@@ -140,7 +140,7 @@ pub(crate) fn reconfigure(agent: &AgentProcess, change: impl FnOnce(&mut Value))
     let text = std::fs::read_to_string(agent.config_file()).unwrap();
     let mut config: Value = serde_saphyr::from_str(&text).unwrap();
     change(&mut config);
-    disable_public_defaults(&mut config);
+    disable_default_internet_servers(&mut config);
     std::fs::write(
         agent.config_file(),
         serde_saphyr::to_string(&config).unwrap(),

@@ -85,7 +85,7 @@ impl LocalAgents {
     pub(super) async fn hand_over(&mut self, at: usize, config: &str) -> anyhow::Result<()> {
         let agent = self.running.get_mut(&at).unwrap();
         let replaced = Box::pin(agent.replace(in_process::config(config, self.sizes))).await;
-        Box::pin(agent.restart_if_released()).await.unwrap();
+        Box::pin(agent.restart_if_cache_released()).await.unwrap();
         replaced
     }
 

@@ -142,13 +142,13 @@ impl Swarm {
             .iter()
             .flat_map(|range| range.iter().take_while(|piece| piece.0 < piece_count));
         for piece in pieces.take(piece_count as usize) {
-            if self.delisted_pieces > piece_count / DELISTED_DIVISOR {
+            if self.delisted_piece_count > piece_count / DELISTED_DIVISOR {
                 return false;
             }
             if have.remove(piece) {
                 self.holder_counts[piece.0 as usize] -= 1;
                 self.zones.remove_holder(member.zone, piece);
-                self.delisted_pieces += 1;
+                self.delisted_piece_count += 1;
             }
         }
         true

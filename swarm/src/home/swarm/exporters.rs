@@ -74,7 +74,7 @@ impl<'a> Exporters<'a> {
     }
 
     /// Lets the holders of the whole blob export every piece.
-    pub(super) fn stop_sparing_holders(&mut self) {
+    pub(super) fn stop_sparing_complete_holders(&mut self) {
         self.spared = None;
     }
 

@@ -158,7 +158,7 @@ impl Swarm {
             .urgent
             .is_some_and(|piece| exporters.has_only_spared_holders(piece));
         if is_zone_starved || status.was_recently_starved || candidates.is_partial_read {
-            exporters.stop_sparing_holders();
+            exporters.stop_sparing_complete_holders();
         }
         let sources = choose_sources(&candidates, &status, &exporters, rng);
         self.record_assignments(call, &sources, is_zone_starved);
@@ -207,7 +207,7 @@ impl Swarm {
     ) {
         // An importer has as much time as a fetcher has to pass a piece on. (After that time, the
         // home blames a fetcher for withholding the piece.)
-        let expires_at = call.now + self.withhold_timeout();
+        let expires_at = call.now + self.pass_on_timeout();
         let Some(zone) = self.zones.get_mut(call.zone) else {
             return;
         };
@@ -268,18 +268,18 @@ impl Swarm {
         }
         // If the member asks again within `times::STALE`, the other zone was no faster, so the
         // member may have its trial.
-        let escaped_at = self.members.get(&call.from)?.zone_escaped_at;
+        let escaped_at = self.members.get(&call.from)?.sent_to_other_zone_at;
         if escaped_at.is_some_and(|at| call.now < at + times::STALE) {
             return None;
         }
         let mut wanted = Bitmap::new(call.available_in_zone.pieces());
         wanted.insert(piece);
         let mut exporters = Exporters::find(self, call, &wanted);
-        exporters.stop_sparing_holders();
+        exporters.stop_sparing_complete_holders();
         let preferred = None;
         let is_eligible = |_| true;
         let node = exporters.choose(piece, preferred, is_eligible, rng)?;
-        self.members.get_mut(&call.from)?.zone_escaped_at = Some(call.now);
+        self.members.get_mut(&call.from)?.sent_to_other_zone_at = Some(call.now);
         let pieces = batch::single(piece);
         Some(PieceSource { node, pieces })
     }

@@ -73,8 +73,8 @@ impl LeaseRequest<'_> {
         // every member with a waiting reader could start a long run. The lease is longer in three
         // cases: for a partial read, for the final request of a member that has no lease yet, and
         // in place of a stuck fetcher, which delivers none of its run.
-        let replaces_stuck_fetcher = leases.is_leased_excluding(first, self.distrusted)
-            && !leases.is_leased_excluding(first, &ignored_fetchers);
+        let replaces_stuck_fetcher = leases.is_leased_to_anyone_except(first, self.distrusted)
+            && !leases.is_leased_to_anyone_except(first, &ignored_fetchers);
         let is_final_request_without_lease =
             self.is_final_request && !leases.has_lease(self.caller);
         let needs_several_pieces =
@@ -226,7 +226,7 @@ impl LeaseRequest<'_> {
         !self
             .swarm
             .leases
-            .is_leased_excluding(piece, ignored_fetchers)
+            .is_leased_to_anyone_except(piece, ignored_fetchers)
             && self.is_missing(piece, ignored_holders)
     }
 
@@ -307,7 +307,9 @@ impl Swarm {
         let is_free = |piece: &PieceIndex| {
             geometry.contains(*piece)
                 && !self.has_piece(caller, *piece)
-                && !self.leases.is_leased_excluding(*piece, &BTreeSet::new())
+                && !self
+                    .leases
+                    .is_leased_to_anyone_except(*piece, &BTreeSet::new())
                 && self.fetched_at(*piece).is_none_or(|at| at < registered_at)
         };
         let count = run.iter().take_while(is_free).count() as u32;

@@ -32,14 +32,14 @@ impl SealEndpoint {
         self.sealer.seal(plaintext).unwrap()
     }
 
-    fn open(&mut self, datagram: &[u8]) -> OpenOutcome {
+    fn open(&mut self, datagram: &[u8]) -> UnsealOutcome {
         self.opener
             .handle(self.now, datagram, &mut self.sealer, &mut self.rng)
     }
 
     fn ask(&mut self, datagram: &[u8]) -> Vec<u8> {
         match self.open(datagram) {
-            OpenOutcome::Reply(reply) => reply,
+            UnsealOutcome::SendBack(reply) => reply,
             other => panic!("{other:?}"),
         }
     }
@@ -55,8 +55,8 @@ fn pair() -> (SealEndpoint, SealEndpoint) {
     (SealEndpoint::new(&keys, 1), SealEndpoint::new(&keys, 2))
 }
 
-fn delivered(plaintexts: &[&[u8]]) -> OpenOutcome {
-    OpenOutcome::Deliver(
+fn delivered(plaintexts: &[&[u8]]) -> UnsealOutcome {
+    UnsealOutcome::Deliver(
         plaintexts
             .iter()
             .map(|plaintext| plaintext.to_vec())
@@ -80,7 +80,7 @@ fn strangers_converge() {
     let first = a.seal(b"first");
     let challenge = b.ask(&first);
     let second = a.seal(b"second");
-    assert_eq!(b.open(&second), OpenOutcome::QueuedUntilSenderProven);
+    assert_eq!(b.open(&second), UnsealOutcome::QueuedUntilSenderProven);
     let answer = a.ask(&challenge);
     assert_eq!(b.open(&answer), delivered(&[b"first", b"second"]));
     let third = a.seal(b"third");
@@ -125,10 +125,10 @@ fn held_datagrams_are_bounded_and_expire() {
     b.ask(&first);
     for number in 1..QUEUED_PER_SALT_MAX {
         let datagram = a.seal(&[number as u8]);
-        assert_eq!(b.open(&datagram), OpenOutcome::QueuedUntilSenderProven);
+        assert_eq!(b.open(&datagram), UnsealOutcome::QueuedUntilSenderProven);
     }
     let more = a.seal(b"more");
-    assert_eq!(b.open(&more), OpenOutcome::Drop(DropReason::Full));
+    assert_eq!(b.open(&more), UnsealOutcome::Drop(DropReason::LimitReached));
     b.now += PENDING_TIMEOUT;
     let fresh = a.seal(b"fresh");
     let challenge = b.ask(&fresh);
@@ -153,15 +153,15 @@ fn a_recording_of_an_earlier_run_changes_nothing() {
     let challenge = b.ask(&words);
     assert_eq!(
         b.open(&answer),
-        OpenOutcome::Drop(DropReason::Replayed),
+        UnsealOutcome::Drop(DropReason::Replayed),
         "an answer to another nonce"
     );
     assert_eq!(
         new.open(&challenge),
-        OpenOutcome::Drop(DropReason::Replayed),
+        UnsealOutcome::Drop(DropReason::Replayed),
         "nobody answers for another salt"
     );
-    assert_eq!(b.open(&words), OpenOutcome::Drop(DropReason::Replayed));
+    assert_eq!(b.open(&words), UnsealOutcome::Drop(DropReason::Replayed));
     assert_eq!(b.opener.proven.len(), 0);
 }
 
@@ -172,8 +172,8 @@ fn an_answer_cannot_be_used_twice() {
     let challenge = b.ask(&hello);
     let answer = a.ask(&challenge);
     assert_eq!(b.open(&answer), delivered(&[b"hello"]));
-    assert_eq!(b.open(&answer), OpenOutcome::Drop(DropReason::Replayed));
-    assert_eq!(b.open(&hello), OpenOutcome::Drop(DropReason::Replayed));
+    assert_eq!(b.open(&answer), UnsealOutcome::Drop(DropReason::Replayed));
+    assert_eq!(b.open(&hello), UnsealOutcome::Drop(DropReason::Replayed));
 }
 
 #[test]
@@ -199,7 +199,7 @@ fn a_restarted_receiver_refuses_the_datagrams_from_before_its_challenge() {
     introduce(&mut a, &mut restarted);
     assert_eq!(
         restarted.open(&recorded),
-        OpenOutcome::Drop(DropReason::Replayed)
+        UnsealOutcome::Drop(DropReason::Replayed)
     );
 
     // Later datagrams may still arrive out of order.
@@ -217,27 +217,27 @@ fn other_clusters_and_forgeries_are_told_apart() {
     let datagram = foreign.seal(b"x");
     assert_eq!(
         b.open(&datagram),
-        OpenOutcome::Drop(DropReason::OtherCluster(other.sending_key_id()))
+        UnsealOutcome::Drop(DropReason::OtherCluster(other.sending_key_id()))
     );
     let mut relabelled = datagram.clone();
     relabelled[2..6].copy_from_slice(&ring("lab", &[1]).sending_key_id().0);
-    assert_eq!(b.open(&relabelled), OpenOutcome::Drop(DropReason::Forged));
+    assert_eq!(b.open(&relabelled), UnsealOutcome::Drop(DropReason::Forged));
     let own = a.seal(b"x");
     assert_eq!(
         a.open(&own),
-        OpenOutcome::Drop(DropReason::Replayed),
+        UnsealOutcome::Drop(DropReason::Replayed),
         "a reflection"
     );
     let mut version = own.clone();
     version[0] = 2;
-    assert_eq!(b.open(&version), OpenOutcome::Drop(DropReason::Malformed));
+    assert_eq!(b.open(&version), UnsealOutcome::Drop(DropReason::Malformed));
     assert_eq!(
         b.open(&own[..OVERHEAD_BYTES - 1]),
-        OpenOutcome::Drop(DropReason::Malformed)
+        UnsealOutcome::Drop(DropReason::Malformed)
     );
     assert_eq!(
         b.open(&[1; DATAGRAM_BYTES_MAX + 1]),
-        OpenOutcome::Drop(DropReason::Malformed)
+        UnsealOutcome::Drop(DropReason::Malformed)
     );
 }
 
@@ -259,7 +259,7 @@ fn a_secret_is_rotated_in_three_steps() {
     let refused = SealEndpoint::new(&steps[0], 5).open(&datagram);
     assert_eq!(
         refused,
-        OpenOutcome::Drop(DropReason::OtherCluster(steps[3].sending_key_id())),
+        UnsealOutcome::Drop(DropReason::OtherCluster(steps[3].sending_key_id())),
         "a step left out"
     );
 }
@@ -288,7 +288,7 @@ proptest! {
         let mut seen = [false; 40];
         for number in order {
             let expected = if seen[number] {
-                OpenOutcome::Drop(DropReason::Replayed)
+                UnsealOutcome::Drop(DropReason::Replayed)
             } else {
                 delivered(&[&[number as u8]])
             };
@@ -306,11 +306,11 @@ proptest! {
         let mut datagram = a.seal(b"hello");
         datagram[bit / 8] ^= 1 << (bit % 8);
         let outcome = b.open(&datagram);
-        prop_assert!(matches!(outcome, OpenOutcome::Drop(_)), "{outcome:?}");
+        prop_assert!(matches!(outcome, UnsealOutcome::Drop(_)), "{outcome:?}");
         datagram[bit / 8] ^= 1 << (bit % 8);
         let outcome = b.open(&datagram);
         prop_assert!(
-            !matches!(outcome, OpenOutcome::Drop(_)),
+            !matches!(outcome, UnsealOutcome::Drop(_)),
             "the damaged one moved nothing: {outcome:?}"
         );
     }
@@ -327,6 +327,6 @@ proptest! {
             noise[1] = 1 + noise[1] % 3;
             noise[2..6].copy_from_slice(&ring("lab", &[1]).sending_key_id().0);
         }
-        prop_assert!(matches!(b.open(&noise), OpenOutcome::Drop(_)));
+        prop_assert!(matches!(b.open(&noise), UnsealOutcome::Drop(_)));
     }
 }

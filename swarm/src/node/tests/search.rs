@@ -114,7 +114,7 @@ fn a_lease_waits_for_the_search_but_not_for_long() {
         (Some(SearchProgress::Over), Duration::ZERO),
         (None, times::SILENCE),
         (
-            Some(SearchProgress::Verifying),
+            Some(SearchProgress::VerifyingRuntimeBlob),
             verification_timeout(geometry().length()),
         ),
     ] {

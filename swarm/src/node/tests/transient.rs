@@ -36,11 +36,12 @@ impl NodeBench {
                     }
                     NodeMessage::RequestTurn(_) => {
                         let refusal = Some(darter_tracker::ErrorKind::NotFound);
-                        self.node.handle_no_turn(to, &id, refusal, &self.view, now);
+                        self.node
+                            .handle_turn_request_failed(to, &id, refusal, &self.view, now);
                     }
                     NodeMessage::TakeTurn(_, pieces) => {
                         counts[1] += pieces.count;
-                        self.node.handle_pieces(to, &id, pieces, now);
+                        self.node.handle_stored_pieces(to, &id, pieces, now);
                     }
                     NodeMessage::Call(_, call) => match *call {
                         Call::Register(first) => assert_eq!(first.have, None),

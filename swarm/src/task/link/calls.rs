@@ -70,7 +70,7 @@ impl PullPieceCalls {
 
     /// Records that the home has listed peers for `last_urgent_piece` at `now`, if one of the
     /// `sources` in its reply has that piece. Forgets such records that are older than `max_age`.
-    pub(in crate::task) fn record_urgent_piece_sources(
+    pub(in crate::task) fn record_urgent_piece_holders(
         &mut self,
         sources: &[PieceSource],
         max_age: Duration,
@@ -87,7 +87,7 @@ impl PullPieceCalls {
     }
 
     /// Whether the home listed peers for `piece` less than `max_age` ago.
-    pub(in crate::task) fn has_recent_sources(
+    pub(in crate::task) fn has_recently_listed_holders(
         &self,
         piece: PieceIndex,
         max_age: Duration,

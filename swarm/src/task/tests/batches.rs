@@ -29,7 +29,7 @@ fn at_full_speed(now: Instant) -> Downloader {
     for (first, count) in [(0, 1), (1, 1), (2, 2), (4, 4), (8, 8)] {
         let pieces = take(&mut task, now);
         assert_eq!(pieces, range(first, count));
-        task.handle_pieces(PEER, pieces, now);
+        task.handle_stored_pieces(PEER, pieces, now);
     }
     assert_eq!(take(&mut task, now), range(16, 16));
     task
@@ -40,7 +40,7 @@ fn the_rest_of_a_short_batch_is_requested_again() {
     let now = Instant::now();
     let mut task = at_full_speed(now);
     assert_eq!(take(&mut task, now), range(32, 16));
-    task.handle_pieces(PEER, range(16, 3), now);
+    task.handle_stored_pieces(PEER, range(16, 3), now);
     assert_eq!(take(&mut task, now), range(19, 13));
 }
 
@@ -50,7 +50,7 @@ fn a_slow_batch_is_followed_by_a_single_piece() {
     let mut task = at_full_speed(now);
     let later = now + times::BACKOFF;
     task.handle_alive(PEER, later);
-    task.handle_pieces(PEER, range(16, 16), later);
+    task.handle_stored_pieces(PEER, range(16, 16), later);
     assert_eq!(take(&mut task, later), range(32, 1));
 }
 
@@ -68,7 +68,7 @@ fn all_pieces_of_an_ended_request_are_wanted_again() {
     assert_eq!(missing(&task), [range(16, 496)], "timed out");
 
     let mut task = at_full_speed(now);
-    task.handle_pieces(NodeId::from_bytes([2; 16]), range(20, 1), now);
+    task.handle_stored_pieces(NodeId::from_bytes([2; 16]), range(20, 1), now);
     assert_eq!(missing(&task), [range(16, 4), range(21, 491)], "overtaken");
     let peer = PEER;
     let piece = PieceIndex(16);

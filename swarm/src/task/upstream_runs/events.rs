@@ -21,7 +21,7 @@ impl Downloader {
     pub fn handle_upstream_pieces(&mut self, run: RunId, pieces: PieceRange, now: Instant) {
         for piece in pieces.iter() {
             self.upstream_runs.record_piece(run, piece, now);
-            self.record_fetched(run, piece, now);
+            self.measure_fetched_piece(run, piece, now);
             self.record_trial_piece(piece, now);
             self.record_arrival(piece, now);
         }
@@ -29,20 +29,20 @@ impl Downloader {
         // neighbours at once. The offer of a piece from a peer may wait, so that it can cover
         // further pieces.
         self.unannounced.announce_by(now);
-        self.advance(now);
+        self.do_due_work(now);
     }
 
     /// Handles bytes of a run that do not complete a piece.
     pub fn handle_upstream_progress(&mut self, run: RunId, now: Instant) {
         self.upstream_runs.record_progress(run, now);
-        self.advance(now);
+        self.do_due_work(now);
     }
 
     /// Records that the upstream has not started to respond to a run's request. While that lasts,
     /// call this again within [`super::FIRST_BYTE_TIMEOUT`], or the run times out.
     pub fn handle_upstream_preparing(&mut self, run: RunId, now: Instant) {
         self.upstream_runs.record_preparing(run, now);
-        self.advance(now);
+        self.do_due_work(now);
     }
 
     /// Handles a run that ended before its last piece.
@@ -52,7 +52,7 @@ impl Downloader {
         if self.upstream_runs.is_redundant(run) {
             self.upstream_runs
                 .record_failure(run, error_class, has_other_credentials, now);
-            return self.advance(now);
+            return self.do_due_work(now);
         }
         // A trial run only measures whether the upstream is faster than the peers
         // (`upstream_trial`). Peers still supply its pieces, so its failure must not count towards
@@ -66,14 +66,14 @@ impl Downloader {
             // the measurements of the upstream that it collects from each of its pulls.
             self.upstream_runs.sample.record_failure(error_class);
             self.upstream_runs.abandon(run);
-            return self.advance(now);
+            return self.do_due_work(now);
         }
         self.upstream_runs
             .record_failure(run, error_class, has_other_credentials, now);
         if error_class == ErrorClass::IgnoresRanges {
             self.request_whole_blob_lease();
         }
-        self.advance(now);
+        self.do_due_work(now);
     }
 
     /// Handles a run that failed with one client's credentials, while another client's are left to
@@ -87,7 +87,7 @@ impl Downloader {
         let has_other_credentials = true;
         self.upstream_runs
             .record_failure(run, error_class, has_other_credentials, now);
-        self.advance(now);
+        self.do_due_work(now);
     }
 
     /// Handles a pause that another member has reported for the credentials of this node's client.
@@ -95,7 +95,7 @@ impl Downloader {
     /// no request: the home's reply, which carries the pause, does that.
     pub fn handle_upstream_paused(&mut self, pause: std::time::Duration, now: Instant) {
         self.upstream_runs
-            .policy
+            .retry_policy
             .mark_failing_if_long_pause(pause, now);
     }
 
@@ -107,7 +107,7 @@ impl Downloader {
     ) -> Option<GiveUpReason> {
         // The retry policy is copied, because `is_wanted_piece_offered` below borrows all of
         // `self`.
-        let mut policy = self.upstream_runs.policy;
+        let mut policy = self.upstream_runs.retry_policy;
         let pull = PullState {
             conditions,
             stored_piece_count: self.stored_pieces().count(),
@@ -125,7 +125,7 @@ impl Downloader {
             },
         };
         let reason = policy.poll_give_up(&pull, now);
-        self.upstream_runs.policy = policy;
+        self.upstream_runs.retry_policy = policy;
         // A pull that has all pieces does not give up. It only awaits the check of the digest.
         if self.is_complete() { None } else { reason }
     }
@@ -133,7 +133,7 @@ impl Downloader {
     /// Whether `piece` is missing, no neighbour offers it, and the upstream keeps failing.
     #[must_use]
     pub fn is_unobtainable(&self, piece: PieceIndex) -> bool {
-        self.upstream_runs.policy.is_failing()
+        self.upstream_runs.retry_policy.is_failing()
             && !self.stored_pieces().contains(piece)
             && !self.is_offered(piece)
     }
@@ -143,7 +143,7 @@ impl Downloader {
     #[must_use]
     pub fn is_upstream_paused(&self, now: Instant) -> bool {
         self.upstream_runs
-            .policy
+            .retry_policy
             .retry_at()
             .is_some_and(|at| now < at)
     }
@@ -151,7 +151,7 @@ impl Downloader {
     /// Whether a request to the upstream has failed since the upstream last delivered a piece.
     #[must_use]
     pub fn is_retrying_upstream(&self) -> bool {
-        self.upstream_runs.policy.is_retrying()
+        self.upstream_runs.retry_policy.is_retrying()
     }
 
     /// Whether this node has a request open at the upstream, for this task or for another.
@@ -164,7 +164,7 @@ impl Downloader {
 
     /// Whether the pull still waits for its home's response to Register, which names the holders.
     #[must_use]
-    pub fn awaits_holders(&self) -> bool {
+    pub fn awaits_register_reply(&self) -> bool {
         !self.link.had_chance_to_name_holders()
     }
 
@@ -179,8 +179,8 @@ impl Downloader {
         let is_missing_and_not_offered =
             |piece: &PieceIndex| !self.stored_pieces().contains(*piece) && !self.is_offered(*piece);
         let has_no_help = self.neighbours.is_empty()
-            || (self.is_partial_read() && awaited.iter().all(is_missing_and_not_offered));
-        self.upstream_runs.policy.waits_for_rate_limit(now)
+            || (self.wants_only_some_pieces() && awaited.iter().all(is_missing_and_not_offered));
+        self.upstream_runs.retry_policy.waits_for_rate_limit(now)
             && !self.node_has_open_run()
             && has_no_help
             && self.link.had_chance_to_name_holders()
@@ -197,13 +197,13 @@ impl Downloader {
     /// Ends the backoff after the upstream's failures, because requests now use another client's
     /// credentials.
     pub fn handle_new_credentials(&mut self, now: Instant) {
-        self.upstream_runs.policy.reset_failures();
-        self.advance(now);
+        self.upstream_runs.retry_policy.reset_failures();
+        self.do_due_work(now);
     }
 
     /// Whether the upstream has refused the credentials of every client of this pull.
     #[must_use]
     pub fn is_refused_by_upstream(&self) -> bool {
-        self.upstream_runs.policy.is_refused()
+        self.upstream_runs.retry_policy.is_refused()
     }
 }

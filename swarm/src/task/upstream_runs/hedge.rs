@@ -45,7 +45,7 @@ impl Downloader {
             // case.
             let has_bandwidth_limit = !self.upstream_runs.may_replace_slow_sources;
             let may_hedge = !has_bandwidth_limit
-                && self.upstream_runs.policy.may_request(now)
+                && self.upstream_runs.retry_policy.may_request(now)
                 && self.may_judge_silence(now)
                 && self
                     .upstream_runs

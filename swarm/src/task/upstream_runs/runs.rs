@@ -41,7 +41,7 @@ impl Downloader {
             return now;
         }
         if self.is_scattered
-            && let Some(span) = self.clamp_range(lease.pieces)
+            && let Some(span) = self.clamp_to_blob(lease.pieces)
         {
             // `span` reaches from the lease's first piece to its last. Within it, the lease covers
             // the `scattered_runs` that this node has asked for in its last PullPiece call. `link`
@@ -56,7 +56,7 @@ impl Downloader {
         }
         let Some(pieces) = self.first_wanted_range(lease.pieces) else {
             self.upstream_runs.release_lease(home_and_lease);
-            let delay = if self.is_partial_read() {
+            let delay = if self.wants_only_some_pieces() {
                 USELESS_LEASE_RETRY_FOR_RANGES
             } else {
                 USELESS_LEASE_RETRY
@@ -71,10 +71,15 @@ impl Downloader {
     /// Adds a fetched piece to the measurements of the upstream. A pull without neighbours may ask
     /// the home for its next lease (PullPiece) immediately, since no fetched piece waits for a
     /// neighbour to download it (see `prune_awaiting_upload`).
-    pub(in crate::task) fn record_fetched(&mut self, run: RunId, piece: PieceIndex, now: Instant) {
+    pub(in crate::task) fn measure_fetched_piece(
+        &mut self,
+        run: RunId,
+        piece: PieceIndex,
+        now: Instant,
+    ) {
         self.measure_run(run, now);
         self.upstream_runs.sample.bytes += u64::from(self.geometry.piece_length(piece));
-        if self.neighbours.is_empty() && self.upstream_runs.can_start_regular_run(now) {
+        if self.neighbours.is_empty() && self.upstream_runs.can_start_run_within_limit(now) {
             self.link.schedule_pull_piece(now);
         }
     }
@@ -117,7 +122,9 @@ impl Downloader {
         self.hedge_slow_runs(now);
         self.prune_awaiting_upload(now);
         self.start_tail_runs(now);
-        let does_home_respond = !self.link.is_silent_or_homeless(&self.silence_timeouts, now);
+        let does_home_respond = !self
+            .link
+            .is_home_silent_or_missing(&self.silence_timeouts, now);
         let stop_actions = self.upstream_runs.end_unwanted(self.pieces.unwanted());
         self.actions.extend(stop_actions);
         for (id, run) in &mut self.upstream_runs.runs {
@@ -181,7 +188,7 @@ impl Downloader {
     /// (`upstream_trial`), if the upstream has lost the trial by being slower. The run's pieces can
     /// then come from the peers, before a reader has to wait for them.
     fn drop_lost_trial(&mut self, now: Instant) {
-        let Some(last_trial_piece) = self.take_lost_trial(now) else {
+        let Some(last_trial_piece) = self.end_trial_if_lost(now) else {
             return;
         };
         if let Some((&run, _)) = self

@@ -35,7 +35,7 @@ impl UpstreamRuns {
             }
             _ => {
                 let backoff = error_class.pause().unwrap_or(times::BACKOFF);
-                self.policy
+                self.retry_policy
                     .defer_requests_until(now + backoff.min(times::BACKOFF_MAX));
             }
         }
@@ -62,10 +62,10 @@ impl Downloader {
             && self.upstream_runs.may_replace_slow_sources
             && !self.upstream_runs.refuses_tails
             && self.readers.window_piece_count.is_none()
-            && !self.is_partial_read()
+            && !self.wants_only_some_pieces()
             && self
                 .upstream_runs
-                .are_pieces_taken_within(self.tuning.unshared_piece_wait_max, now);
+                .are_pieces_shared_within(self.tuning.unshared_piece_wait_max, now);
         // `may_start_any_run` allows one run beyond this pull's limit on runs. `next_tail` uses
         // that run only to replace a tail run that has failed.
         while is_allowed
@@ -113,8 +113,8 @@ impl Downloader {
             // get no byte. So the gap is filled even at the node's limit on runs.
             Some(covered) => tail_end - covered.0 - 1,
             // Any other tail run must stay within both this pull's limit on runs and the node's.
-            None if !self.upstream_runs.can_start_regular_run(now)
-                || !self.is_another_run_allowed() =>
+            None if !self.upstream_runs.can_start_run_within_limit(now)
+                || !self.node_allows_another_run() =>
             {
                 return None;
             }

@@ -32,8 +32,11 @@ fn runs_that_are_refused_together_cost_one_pause() {
         let refusal = ErrorClass::Overloaded(times::BACKOFF);
         upstream.record_failure(RunId(run), refusal, has_other_credentials, later);
     }
-    assert_eq!(upstream.policy.retry_at(), Some(later + times::BACKOFF));
-    assert!(!upstream.policy.is_failing());
+    assert_eq!(
+        upstream.retry_policy.retry_at(),
+        Some(later + times::BACKOFF)
+    );
+    assert!(!upstream.retry_policy.is_failing());
 }
 
 #[test]
@@ -74,9 +77,9 @@ fn a_fetched_piece_is_overdue_until_a_neighbour_takes_it() {
     upstream.record_piece(RunId(1), PieceIndex(1), now);
     let wait_max = Duration::from_millis(100);
     assert!(
-        upstream.are_pieces_taken_within(wait_max, now)
-            && !upstream.are_pieces_taken_within(wait_max, now + wait_max)
+        upstream.are_pieces_shared_within(wait_max, now)
+            && !upstream.are_pieces_shared_within(wait_max, now + wait_max)
     );
     upstream.record_upload(PieceIndex(1));
-    assert!(upstream.are_pieces_taken_within(wait_max, now + wait_max));
+    assert!(upstream.are_pieces_shared_within(wait_max, now + wait_max));
 }

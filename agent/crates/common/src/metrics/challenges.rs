@@ -94,7 +94,7 @@ impl ChallengeLog {
 
     /// Returns the host of the latest challenge, unless the challenge has expired or that host has
     /// accepted a client since.
-    pub(super) fn last_unanswered_host(&self) -> Option<String> {
+    pub(super) fn last_host_demanding_credentials(&self) -> Option<String> {
         let challenges = lock(&self.0);
         let last = challenges
             .back()
@@ -122,7 +122,7 @@ mod tests {
             challenge.at -= 2 * NO_IMAGE_TTL;
         }
         assert_eq!(unanswered_images(&log), ["r/a:1"]);
-        assert_eq!(log.last_unanswered_host(), None);
+        assert_eq!(log.last_host_demanding_credentials(), None);
     }
 
     #[test]
@@ -131,10 +131,10 @@ mod tests {
         for image_name in ["", "r/a:1", "r/b:1"] {
             log.record("r", image_name);
         }
-        assert_eq!(log.last_unanswered_host().as_deref(), Some("r"));
+        assert_eq!(log.last_host_demanding_credentials().as_deref(), Some("r"));
         log.record_accepted("r", "r/a:1");
         assert_eq!(unanswered_images(&log), ["r/b:1"]);
-        assert_eq!(log.last_unanswered_host(), None);
+        assert_eq!(log.last_host_demanding_credentials(), None);
 
         for number in 0..2 * CHALLENGES_MAX {
             log.record("r", &number.to_string());

@@ -71,7 +71,7 @@ impl MirrorChallenges {
     /// Returns the registries at which a sign-in counts as failed, and whose latest challenge is
     /// younger than `window`. Older challenges are forgotten.
     #[must_use]
-    pub fn rejecting_hosts(&self, window: Duration) -> Vec<String> {
+    pub fn hosts_with_failed_sign_in(&self, window: Duration) -> Vec<String> {
         let mut hosts = lock(&self.0);
         hosts.retain(|_, challenge| challenge.challenged_at.elapsed() < window);
         let failed = hosts

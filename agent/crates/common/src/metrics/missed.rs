@@ -446,7 +446,7 @@ impl MissLog {
     /// since.
     #[must_use]
     pub fn last_host_demanding_credentials(&self) -> Option<String> {
-        self.challenges.last_unanswered_host()
+        self.challenges.last_host_demanding_credentials()
     }
 
     /// Returns all records, most recent first.

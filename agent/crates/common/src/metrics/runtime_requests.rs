@@ -93,7 +93,7 @@ impl RuntimeRequests {
 
     /// Returns the latest request of each runtime for each registry, newest first.
     #[must_use]
-    pub fn latest(&self) -> Vec<RuntimeRequest> {
+    pub fn latest_per_runtime_and_registry(&self) -> Vec<RuntimeRequest> {
         let pairs = lock(&self.latest_unix_ms);
         let requests = pairs
             .iter()

@@ -389,7 +389,7 @@ impl GossipLoop {
             DropReason::OtherCluster(_) => metrics::DatagramDropReason::OtherCluster,
             DropReason::Forged => metrics::DatagramDropReason::Forged,
             DropReason::Replayed => metrics::DatagramDropReason::Replayed,
-            DropReason::Full => metrics::DatagramDropReason::Full,
+            DropReason::LimitReached => metrics::DatagramDropReason::Full,
         });
         if let DropReason::OtherCluster(_) = reason {
             self.other_cluster_datagram_count += 1;
@@ -549,6 +549,6 @@ impl GossipLoop {
         if should_warn {
             tracing::warn!("{alone}");
         }
-        self.alone_warning.record_check(now, should_warn);
+        self.alone_warning.schedule_next(now, should_warn);
     }
 }

@@ -157,7 +157,7 @@ impl AloneWarning {
 
     /// Records that the caller has handled a due warning, and schedules the next one. `was_logged`
     /// is false if the caller has skipped the warning because it expects no members.
-    pub(super) fn record_check(&mut self, now: Instant, was_logged: bool) {
+    pub(super) fn schedule_next(&mut self, now: Instant, was_logged: bool) {
         if was_logged {
             self.has_warned = true;
             self.warn_at = now + self.repeat_interval;
@@ -184,7 +184,7 @@ mod tests {
             assert!(
                 alone_warning.is_due(now) && !alone_warning.is_due(now - Duration::from_millis(1))
             );
-            alone_warning.record_check(now, was_logged);
+            alone_warning.schedule_next(now, was_logged);
             warned_at_minutes.push((now - begin).as_secs() / 60);
         }
         assert_eq!(warned_at_minutes, [0, 30, 90, 210, 450]);
@@ -203,7 +203,7 @@ mod tests {
         alone_warning.record_alone(now);
         assert_eq!(alone_warning.due_at(), Some(now + WARN_AFTER));
         let was_logged = true;
-        alone_warning.record_check(now + WARN_AFTER, was_logged);
+        alone_warning.schedule_next(now + WARN_AFTER, was_logged);
         assert_eq!(
             alone_warning.record_joined(now + 2 * WARN_AFTER),
             Some(2 * WARN_AFTER)

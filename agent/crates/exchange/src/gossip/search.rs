@@ -124,7 +124,7 @@ impl HolderSearch {
         while let Some(finding) = findings.next().await {
             let frame = match finding {
                 SearchProgress::Holder(holder) => SearchFrame::Holder(holder),
-                SearchProgress::Verifying => SearchFrame::Verifying,
+                SearchProgress::VerifyingRuntimeBlob => SearchFrame::Verifying,
                 SearchProgress::ResponsiveMembersAnswered | SearchProgress::Over => continue,
             };
             stream.send(&frame).await?;
@@ -185,7 +185,7 @@ impl HolderSearch {
             if reported_at.is_none_or(|at: Instant| at.elapsed() >= VERIFYING_REPORT_INTERVAL) {
                 reported_at = Some(Instant::now());
                 self.view.store.request_import(task);
-                let _ = findings.send(SearchProgress::Verifying).await;
+                let _ = findings.send(SearchProgress::VerifyingRuntimeBlob).await;
             }
             sleep(VERIFYING_POLL_INTERVAL).await;
         }
@@ -284,7 +284,7 @@ impl HolderSearch {
         loop {
             let finding = match frame {
                 Some(SearchFrame::Holder(holder)) => SearchProgress::Holder(holder),
-                Some(SearchFrame::Verifying) => SearchProgress::Verifying,
+                Some(SearchFrame::Verifying) => SearchProgress::VerifyingRuntimeBlob,
                 Some(SearchFrame::Done) => return Ok(true),
                 None => return Ok(false),
             };

@@ -104,7 +104,7 @@ impl GossipTracker {
                 SearchProgress::Holder(holder) if holder.have.is_full() => {
                     return Some(holder.geometry.length());
                 }
-                SearchProgress::Holder(_) | SearchProgress::Verifying => {}
+                SearchProgress::Holder(_) | SearchProgress::VerifyingRuntimeBlob => {}
                 // Members that have failed to answer an earlier search are not waited for.
                 SearchProgress::ResponsiveMembersAnswered | SearchProgress::Over => return None,
             }

@@ -96,7 +96,7 @@ impl<T: Tracker + 'static> NodeLoop<'_, T> {
                 self.calls.callers_outside_loop.retain(|number, caller| {
                     let is_gone = caller.is_closed();
                     if is_gone {
-                        self.node.handle_abandoned(*number, &*self.view, now);
+                        self.node.handle_abandoned_call(*number, &*self.view, now);
                     }
                     !is_gone
                 });

@@ -90,7 +90,7 @@ impl<T: Tracker + 'static> NodeLoop<'_, T> {
             PeerRequest::Uploaded(ticket, duration) => {
                 node.handle_uploaded(ticket, duration, view, now);
                 self.uploads.stop(ticket);
-                self.update_slots_metric();
+                self.update_upload_slots_metric();
             }
             PeerRequest::UploadFailed(ticket) => node.handle_upload_failed(ticket, view, now),
         }
@@ -122,7 +122,7 @@ impl<T: Tracker + 'static> NodeLoop<'_, T> {
         }
     }
 
-    pub(super) fn update_slots_metric(&self) {
+    pub(super) fn update_upload_slots_metric(&self) {
         let slots = i64::try_from(self.node.uploads().slots()).unwrap_or(i64::MAX);
         self.tracker.metrics.upload_slots.set(slots);
     }

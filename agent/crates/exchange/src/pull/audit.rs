@@ -33,7 +33,7 @@ const AUDIT_TIMEOUT: Duration = times::LONGEST_WAIT;
 type Slices = Vec<(Arc<Blob>, Range<u64>)>;
 
 /// Starts an audit in the background, if one is due, after the pull of a blob or excerpt has ended.
-pub(super) fn start_after_pull(pulls: &Arc<Pulls>, pulled_task: TaskId) {
+pub(super) fn start_if_due(pulls: &Arc<Pulls>, pulled_task: TaskId) {
     // If `pulled_task` is no excerpt, it is itself the blob's task.
     if let Some(blob_task) = pulls.reads.resolve_excerpt_to_blob(pulled_task) {
         drop(latest_or_start(pulls, blob_task));
@@ -66,7 +66,7 @@ pub(super) fn latest_or_start(pulls: &Arc<Pulls>, task: TaskId) -> Option<Audit>
             .stopping()
             .clone()
             .run_until_cancelled_owned(audit);
-        let job = pulls.running.spawn_uncancelled(audit.in_current_span());
+        let job = pulls.running.spawn_awaited_on_stop(audit.in_current_span());
         job.map(drop).boxed().shared()
     })
 }

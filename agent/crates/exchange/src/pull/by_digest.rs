@@ -62,7 +62,7 @@ pub(super) fn record_parts_or_excerpt(pulls: &Arc<Pulls>, task: TaskId, length: 
         return;
     }
     let pulls_for_save = pulls.clone();
-    pulls.running.spawn_uncancelled(async move {
+    pulls.running.spawn_awaited_on_stop(async move {
         if is_delayed {
             pulls_for_save
                 .running

@@ -231,7 +231,7 @@ impl RequestedBlob {
         // A range that is the rest of the file may come from a client that resumes a download.
         if read.resumption(self.sizes()).is_some() {
             known.has_bytes_before_range = self.is_cached(Form::Whole, &(0..read.range.start));
-            known.member_may_have_served_start = self.knows_holder_of_start();
+            known.member_may_have_served_start = self.knows_holder_of_earlier_bytes();
         }
         if read.suits_excerpt(self.sizes()) {
             // The usual form is the one in which a download of the whole blob is shared.
@@ -344,7 +344,9 @@ impl RequestedBlob {
                 SearchProgress::Holder(_) => {}
                 // A member is verifying its container runtime's copy of the blob, and will then
                 // have all pieces.
-                SearchProgress::Verifying => members_pieces = Bitmap::full(geometry.pieces()),
+                SearchProgress::VerifyingRuntimeBlob => {
+                    members_pieces = Bitmap::full(geometry.pieces())
+                }
                 // `ResponsiveMembersAnswered` means that all members have answered, except those
                 // that failed to answer an earlier search.
                 SearchProgress::ResponsiveMembersAnswered | SearchProgress::Over => break,
@@ -414,7 +416,7 @@ impl RequestedBlob {
     /// Returns whether the cache or gossip shows a member, possibly this node, that may have served
     /// the bytes before the requested range (the *start*). The client may then be resuming a
     /// download whose start no digest has checked.
-    fn knows_holder_of_start(&self) -> bool {
+    fn knows_holder_of_earlier_bytes(&self) -> bool {
         let first = self.first_task();
         let stored = self.pulls.context.store.peek(&first);
         let own_quarters = stored.map(|(_, pieces)| quarters(&pieces));
@@ -422,9 +424,9 @@ impl RequestedBlob {
         quarters_per_holder.any(|quarters| self.may_have_earlier_bytes(quarters))
     }
 
-    /// Like [`Self::knows_holder_of_start`], but also asks the members, because gossip may have
-    /// dropped a holder's announcement.
-    pub(super) async fn finds_holder_of_start(&self) -> bool {
+    /// Like [`Self::knows_holder_of_earlier_bytes`], but also asks the members, because gossip may
+    /// have dropped a holder's announcement.
+    pub(super) async fn finds_holder_of_earlier_bytes(&self) -> bool {
         let is_possible_holder = |progress| match progress {
             SearchProgress::Holder(holder) => {
                 ready(self.may_have_earlier_bytes(quarters(&holder.have)))
@@ -434,7 +436,7 @@ impl RequestedBlob {
         let search = self.pulls.find_holders(self.first_task());
         let search = search
             .take_while(|progress| ready(*progress != SearchProgress::ResponsiveMembersAnswered));
-        self.knows_holder_of_start() || search.any(is_possible_holder).await
+        self.knows_holder_of_earlier_bytes() || search.any(is_possible_holder).await
     }
 
     /// Returns whether a holder of `quarters` quarters of [`Self::first_task`] may have all bytes

@@ -101,7 +101,7 @@ impl Pulls {
                 .import_held_file(task, geometry, location, sign)
                 .await?;
             if is_imported {
-                self.announce_to_home(task).await;
+                self.register_with_current_home(task).await;
             }
         }
         Ok(())
@@ -115,7 +115,7 @@ impl Pulls {
         for (task, _) in tasks {
             if store.is_in_held_file(&task) {
                 // This discards the task, and reports the removal so that peers learn of it.
-                store.discard_and_report(&task);
+                store.discard_and_notify_subscribers(&task);
             }
         }
     }

@@ -42,7 +42,7 @@ impl Pulls {
             .store_pieces_until_complete(&blob, geometry.pieces(), bytes)
             .await?
         {
-            self.announce_to_home(task).await;
+            self.register_with_current_home(task).await;
         }
         Ok(())
     }

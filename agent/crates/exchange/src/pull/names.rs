@@ -41,7 +41,11 @@ impl TaskNames {
 
     /// Records the entries of a manifest, which are the blobs or further manifests that it lists. A
     /// layer that is in several images gets the name of the one that was requested last.
-    pub fn record_entries(&self, manifest: Digest, entries: impl IntoIterator<Item = Digest>) {
+    pub fn record_listed_digests(
+        &self,
+        manifest: Digest,
+        entries: impl IntoIterator<Item = Digest>,
+    ) {
         let mut by_digest = self.by_digest.lock();
         for entry in entries.into_iter().take(ENTRIES_PER_MANIFEST_MAX) {
             // An entry that a client has requested by name keeps that name, which is more specific.
@@ -78,8 +82,8 @@ mod tests {
         let manifest = digest(2);
         let layer = digest(3);
         let names = TaskNames::default();
-        names.record_entries(index, [manifest]);
-        names.record_entries(manifest, [layer]);
+        names.record_listed_digests(index, [manifest]);
+        names.record_listed_digests(manifest, [layer]);
         assert_eq!(names.image_of(&layer), None);
         names.record_image(index, "r.example/app:1");
         assert_eq!(
@@ -87,8 +91,8 @@ mod tests {
             [(); 3].map(|()| Some("r.example/app:1".to_owned()))
         );
         // Two manifests that list each other have no name.
-        names.record_entries(digest(4), [digest(5)]);
-        names.record_entries(digest(5), [digest(4)]);
+        names.record_listed_digests(digest(4), [digest(5)]);
+        names.record_listed_digests(digest(5), [digest(4)]);
         assert_eq!(names.image_of(&digest(4)), None);
     }
 }

@@ -3,8 +3,8 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use darter_common::sizes::THRESHOLD_LOG_TARGET;
-use darter_store::{Blob, EarlyEnd};
+use darter_common::sizes::LIMIT_REACHED_LOG_TARGET;
+use darter_store::{Blob, TruncatedBlobExit};
 use darter_tracker::TaskId;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
@@ -29,7 +29,7 @@ const JOIN_ATTEMPTS: usize = 3;
 /// to read the rest in *parts*, which are large slices of the blob with a task each.
 pub(super) struct TruncationWatch {
     /// Receives the offset at which the stream ends, if it ends early.
-    pub(super) early_end: oneshot::Receiver<EarlyEnd>,
+    pub(super) early_end: oneshot::Receiver<TruncatedBlobExit>,
     /// The byte counts of the blob's download. The download of the parts continues from them.
     pub(super) download: Arc<Download>,
     /// When the stream was opened, for the duration in the log's summary of the download.
@@ -61,7 +61,7 @@ pub(super) async fn find_or_pull(
     // has read it.
     pulls
         .reads
-        .record_client_kind(task, request.client.as_ref());
+        .record_whether_client_is_runtime(task, request.client.as_ref());
     // The prefetcher counts the request as open for as long as this guard lives. `into_stream`
     // keeps the guard until the stream ends. Its argument is `None` for a read that the prefetcher
     // ignores.
@@ -73,7 +73,7 @@ pub(super) async fn find_or_pull(
     // blob can be checked against its digest.
     let needed_range =
         if RangeRead::new(&request, range.clone()).is_long_open_ended_with_digest(pulls.sizes()) {
-            tracing::debug!(target: THRESHOLD_LOG_TARGET, %task, "reading a long tail");
+            tracing::debug!(target: LIMIT_REACHED_LOG_TARGET, %task, "reading a long tail");
             0..length
         } else {
             range.clone()

@@ -92,7 +92,7 @@ impl Pulls {
         lock(&self.prefetch.planner).record_manifest(client, order, &layers, clock::now());
         // The first manifest starts the loop.
         if !self.prefetch.is_running.swap(true, Ordering::AcqRel) {
-            self.running.spawn_uncancelled(run(self.clone()));
+            self.running.spawn_awaited_on_stop(run(self.clone()));
         }
         self.prefetch.changed.notify_one();
     }

@@ -37,7 +37,7 @@ impl RangeCountLimits {
             .unwrap_or(scatter::RUNS_MAX)
     }
 
-    pub(super) fn lower_limit_to(&self, request: &UpstreamRequest, limit: usize) {
+    pub(super) fn reduce_limit_to(&self, request: &UpstreamRequest, limit: usize) {
         if limit < self.ranges_per_request_max(request) {
             self.by_server.insert(authority(request).to_owned(), limit);
         }

@@ -390,7 +390,7 @@ impl RangeReader {
             Progress::HeadersOnly
         } else if self.read.is_response_committed() {
             // This read continues a response that has begun, as for a later part of a file.
-            Progress::Committed
+            Progress::BegunByEarlierRead
         } else {
             Progress::NotBegun
         };

@@ -284,7 +284,7 @@ impl OtherCopy {
             self.blob
                 .pulls
                 .running
-                .spawn_uncancelled(timeout(EXCERPT_READ_TIMEOUT, read));
+                .spawn_awaited_on_stop(timeout(EXCERPT_READ_TIMEOUT, read));
             return;
         }
         // The first pass reads the copy as it is. If its checksum differs, a second pass reads it
@@ -323,7 +323,7 @@ async fn check_earlier_bytes(blob: RequestedBlob, reread: Reread) -> Result<(), 
         _ if pulls.find_complete(&task).is_some() => false,
         Reread::Never => false,
         // A member that holds the bytes before this range may have served them to the client.
-        Reread::IfMemberMayHaveServedStart => blob.finds_holder_of_start().await,
+        Reread::IfMemberMayHaveServedStart => blob.finds_holder_of_earlier_bytes().await,
         Reread::Always => true,
     };
     if must_reread {

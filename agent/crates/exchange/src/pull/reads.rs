@@ -283,7 +283,11 @@ impl Reads {
     /// Records whether a request comes from a container runtime. Tasks without a digest are
     /// ignored. A request without a client, such as one of `darter preheat`, counts as one that is
     /// not from a container runtime.
-    pub(super) fn record_client_kind(&self, task: TaskId, client: Option<&ClientIdentity>) {
+    pub(super) fn record_whether_client_is_runtime(
+        &self,
+        task: TaskId,
+        client: Option<&ClientIdentity>,
+    ) {
         if task.content().is_none() {
             return;
         }

@@ -224,7 +224,7 @@ impl UpstreamComparison {
         } = &self.request;
         let upstream = &self.pulls.context.upstream;
         upstream
-            .fetch_without_slot(upstream_request, range, *length)
+            .fetch_without_queueing(upstream_request, range, *length)
             .await
     }
 

@@ -9,17 +9,18 @@ use super::pulls::Pulls;
 impl Pulls {
     /// Registers a stored blob with its current home, and announces it in gossip if the home
     /// requests that.
-    pub async fn announce_to_home(&self, task: TaskId) {
+    pub async fn register_with_current_home(&self, task: TaskId) {
         if let Some(home) = self.context.tracker.home(&task) {
             let may_announce_blob = true;
-            self.register_stored(home, task, may_announce_blob).await;
+            self.register_stored_pieces(home, task, may_announce_blob)
+                .await;
         }
     }
 
     /// Tells `home` which pieces of a blob the store now has. Also announces the blob in gossip if
     /// `may_announce_blob` is set and the home requests that. Returns whether the home has accepted
     /// the registration.
-    pub async fn register_stored(
+    pub async fn register_stored_pieces(
         &self,
         home: NodeId,
         task: TaskId,

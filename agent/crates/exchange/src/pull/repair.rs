@@ -34,7 +34,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(15);
 /// Scrubs each cached blob once per `scrub_interval`, if set, and repairs corrupt pieces. Never
 /// returns.
 pub async fn run(pulls: Arc<Pulls>, scrub_interval: Option<Duration>) {
-    let limit = RateLimit::with_shared_rate(Arc::new(AtomicU64::new(SCRUB_BYTES_PER_SECOND)));
+    let limit = RateLimit::with_adjustable_rate(Arc::new(AtomicU64::new(SCRUB_BYTES_PER_SECOND)));
     let store = pulls.context.store.clone();
     loop {
         let blobs_to_repair = store.take_damaged();
@@ -62,7 +62,7 @@ impl Pulls {
         length: u64,
     ) -> Result<bool, PullError> {
         let whole_file_download = None;
-        self.fetch_from_peers_for_file(task, length, whole_file_download)
+        self.fetch_from_peers_counting_towards(task, length, whole_file_download)
             .await
     }
 
@@ -86,7 +86,7 @@ impl Pulls {
 
     /// Fetches a task from peers only. If the task is a segment of a file of unknown length, its
     /// bytes are counted towards `whole_file_download`.
-    pub(super) async fn fetch_from_peers_for_file(
+    pub(super) async fn fetch_from_peers_counting_towards(
         self: &Arc<Self>,
         task: TaskId,
         length: u64,
@@ -95,7 +95,7 @@ impl Pulls {
         // A layer that only container runtimes have requested may be left out of the cache. This
         // records a request that is not from a runtime, so that the layer is stored.
         let client = None;
-        self.reads.record_client_kind(task, client);
+        self.reads.record_whether_client_is_runtime(task, client);
         let is_segment = whole_file_download.is_some();
         if self.find_complete(&task).is_some() {
             return Ok(true);

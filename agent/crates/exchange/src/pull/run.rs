@@ -163,7 +163,7 @@ impl Run {
         let length = geometry.length();
         if is_awaited {
             upstream
-                .fetch_without_slot(&self.upstream_request, range, length)
+                .fetch_without_queueing(&self.upstream_request, range, length)
                 .await
         } else {
             upstream.fetch(&self.upstream_request, range, length).await
@@ -233,11 +233,11 @@ impl Run {
         };
         // Clients read from `_arrivals` until the pieces are stored.
         let (_arrivals, chunks): (Vec<_>, Vec<_>) = unstored.drain(..).unzip();
-        self.store_and_report(pieces, chunks.concat()).await
+        self.store_and_tell_loop(pieces, chunks.concat()).await
     }
 
     /// Signs and stores pieces, and tells the node's loop.
-    pub(super) async fn store_and_report(
+    pub(super) async fn store_and_tell_loop(
         &self,
         pieces: PieceRange,
         chunks: Vec<Bytes>,

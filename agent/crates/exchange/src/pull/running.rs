@@ -137,7 +137,7 @@ impl RunningPulls {
     }
 
     /// Runs `job` to its end, even if the agent stops. [`Self::stop`] waits for it.
-    pub(super) fn spawn_uncancelled<T: Send + 'static>(
+    pub(super) fn spawn_awaited_on_stop<T: Send + 'static>(
         &self,
         job: impl Future<Output = T> + Send + 'static,
     ) -> JoinHandle<T> {

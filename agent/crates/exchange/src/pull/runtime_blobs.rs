@@ -43,7 +43,7 @@ impl RuntimeBlobSharer {
         let rate = Arc::new(AtomicU64::new(IMPORT_BYTES_PER_SECOND));
         Self {
             pulls,
-            read_limit: RateLimit::with_shared_rate(rate),
+            read_limit: RateLimit::with_adjustable_rate(rate),
             pending: Vec::new(),
             rejected: BTreeSet::new(),
             started_at: SystemTime::now(),
@@ -78,7 +78,7 @@ impl RuntimeBlobSharer {
         let mut import_requests = pulls.context.store.subscribe_to_import_requests();
         let mut sharer = Self::new(pulls);
         // The default rate is 0, which means no limit.
-        sharer.read_limit = RateLimit::with_shared_rate(Arc::default());
+        sharer.read_limit = RateLimit::with_adjustable_rate(Arc::default());
         loop {
             // The store never closes the queue, so an error means that the queue has overflowed.
             // The peers whose requests were lost ask again.
@@ -99,7 +99,7 @@ impl RuntimeBlobSharer {
                 // that runs an earlier release may not search at all. So this node tells the home
                 // that it has the blob.
                 let pulls = sharer.pulls.clone();
-                let announce = async move { pulls.announce_to_home(task).await };
+                let announce = async move { pulls.register_with_current_home(task).await };
                 sharer.pulls.running.spawn(announce);
             }
         }

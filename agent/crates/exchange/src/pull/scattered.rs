@@ -65,13 +65,13 @@ impl Run {
             let declined = match self.await_headers(response).await? {
                 Ok(bytes) => {
                     if may_save_limit {
-                        server_limits.lower_limit_to(&self.upstream_request, ranges_per_request);
+                        server_limits.reduce_limit_to(&self.upstream_request, ranges_per_request);
                     }
                     // `InvalidResponse` means that the multipart response is malformed. Such a
                     // server gets single ranges from now on.
                     let bytes = bytes.inspect_err(|error| {
                         if matches!(error, UpstreamError::InvalidResponse(_)) {
-                            server_limits.lower_limit_to(&self.upstream_request, 1);
+                            server_limits.reduce_limit_to(&self.upstream_request, 1);
                         }
                     });
                     self.store_ranges(ranges, bytes).await?;
@@ -90,7 +90,7 @@ impl Run {
                 remaining = &remaining[1..];
                 ranges_per_request = 1;
                 if may_save_limit {
-                    server_limits.lower_limit_to(&self.upstream_request, ranges_per_request);
+                    server_limits.reduce_limit_to(&self.upstream_request, ranges_per_request);
                 }
             }
         }
@@ -145,7 +145,7 @@ impl Run {
                     buffer.extend_from_slice(&bytes);
                 }
                 let bytes = vec![buffer.split_to(length).freeze()];
-                self.store_and_report(pieces, bytes).await?;
+                self.store_and_tell_loop(pieces, bytes).await?;
             }
         }
         // A body that is read to its end lets the next request reuse its connection. That is worth

@@ -87,13 +87,13 @@ pub(super) fn open(
     };
     pulls
         .running
-        .spawn_uncancelled(async move { file.deliver(&client).await });
+        .spawn_awaited_on_stop(async move { file.deliver(&client).await });
     stream::poll_fn(move |cx| chunks.poll_recv(cx)).boxed()
 }
 
 /// Returns the full length of the segment at `offset`, including its padding byte. The file's last
 /// segment is shorter than that.
-fn segment_length(offset: u64, sizes: &Sizes) -> u64 {
+fn full_segment_length(offset: u64, sizes: &Sizes) -> u64 {
     let units = SEGMENT_LENGTHS
         .iter()
         .find(|(end, _)| offset < end * sizes.first_segment_bytes)
@@ -165,9 +165,9 @@ impl SegmentedFile {
         let store = &self.pulls.context.store;
         let mut offset = 0;
         while store.peek(&self.segment_id(offset)).is_some() {
-            store.discard_and_report(&self.segment_id(offset));
+            store.discard_and_notify_subscribers(&self.segment_id(offset));
             // The padding byte does not count towards the offsets.
-            offset += segment_length(offset, self.pulls.sizes()) - 1;
+            offset += full_segment_length(offset, self.pulls.sizes()) - 1;
         }
     }
 
@@ -235,7 +235,7 @@ impl SegmentDelivery {
                     return Ok(None);
                 };
                 let length = this.wait_for_segment_length(offset).await?;
-                let full_length = segment_length(offset, this.file.pulls.sizes());
+                let full_length = full_segment_length(offset, this.file.pulls.sizes());
                 if length > full_length {
                     return Err(PullError::unsuited("members split the file differently"));
                 }
@@ -244,7 +244,7 @@ impl SegmentDelivery {
                 // that the fetch holds.
                 let pulls = this.file.pulls.clone();
                 let fetch = async move { this.fetch_segment(offset, length).await };
-                let job = AbortOnDropHandle::new(pulls.running.spawn_uncancelled(fetch));
+                let job = AbortOnDropHandle::new(pulls.running.spawn_awaited_on_stop(fetch));
                 let segment = async { job.await.unwrap_or(Err(PullError::Stopping)) };
                 // The padding byte is no part of the file.
                 let next_offset = (length == full_length).then_some(offset + length - 1);
@@ -318,7 +318,11 @@ impl SegmentDelivery {
             if attempts < PEER_ATTEMPTS_MAX {
                 attempts += 1;
                 match pulls
-                    .fetch_from_peers_for_file(segment, length, Some(self.file.download.clone()))
+                    .fetch_from_peers_counting_towards(
+                        segment,
+                        length,
+                        Some(self.file.download.clone()),
+                    )
                     .await
                 {
                     // The client has received nothing yet. So after this error, the proxy can still
@@ -431,7 +435,7 @@ mod tests {
             let mut offset = 0;
             let mut count = 0;
             loop {
-                let full_length = segment_length(offset, &Sizes::DEFAULT);
+                let full_length = full_segment_length(offset, &Sizes::DEFAULT);
                 let padded_length = full_length.min(length - offset + 1);
                 offset += padded_length - 1;
                 count += 1;

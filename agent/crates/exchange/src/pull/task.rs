@@ -268,11 +268,11 @@ impl PullIo {
             PullEvent::Turn(peer, turn) => {
                 self.turns.turn_requests.remove(&peer);
                 self.turns.keep_stream(peer, turn.turn_stream, now);
-                node.handle_turn(peer, task, turn.ticket, turn.suggested, now);
+                node.handle_turn(peer, task, turn.ticket, turn.suggested_piece, now);
             }
             PullEvent::TurnRequestFailed(peer, refusal) => {
                 self.turns.turn_requests.remove(&peer);
-                node.handle_no_turn(peer, task, refusal, view, now);
+                node.handle_turn_request_failed(peer, task, refusal, view, now);
             }
             // Pieces from this peer are waiting for this node's disk.
             PullEvent::PeerBatchAwaitsDisk(peer) => node.with_downloader(task, now, |downloader| {
@@ -280,7 +280,7 @@ impl PullIo {
             }),
             PullEvent::PeerBatchStored(peer, pieces) => {
                 self.turns.batches_in_transit.remove(&(peer, pieces.first));
-                node.handle_pieces(peer, task, pieces, now);
+                node.handle_stored_pieces(peer, task, pieces, now);
             }
             // The pieces are stored, and this node has a download rate limit. `ThrottleOver`
             // follows once that limit allows more.
@@ -335,7 +335,7 @@ impl PullIo {
     /// Does the work that is due periodically.
     pub(crate) fn maintain(&mut self, node: &mut Node) {
         self.turns.drop_idle_streams();
-        self.publish_unavailable_pieces(node);
+        self.tell_readers_unavailable_pieces(node);
         self.sample_wait(node, clock::now());
         // The next request may be the last that the upstream serves, for example because a token
         // expires. That request should then cover all missing pieces.

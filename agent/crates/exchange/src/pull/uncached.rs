@@ -1,6 +1,6 @@
 //! Reads a range from the upstream without storing it, when the cache cannot deliver it. A client
-//! is waiting for these bytes, so they are fetched with `fetch_without_slot`, which does not queue
-//! behind the runs of pulls.
+//! is waiting for these bytes, so they are fetched with `fetch_without_queueing`, which does not
+//! queue behind the runs of pulls.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -25,7 +25,7 @@ pub(super) async fn open(
     let upstream = &pulls.context.upstream;
     let range = request.range.clone();
     let body = upstream
-        .fetch_without_slot(&request.upstream_request, range, request.length)
+        .fetch_without_queueing(&request.upstream_request, range, request.length)
         .await?;
     let chunks = stream::try_unfold((body, download), |(mut body, download)| async move {
         download.bandwidth_limit.wait_for_capacity().await;
@@ -56,7 +56,7 @@ pub(super) async fn open_without_bandwidth_limit(
 ) -> Result<BlobStream, PullError> {
     let upstream = &pulls.context.upstream;
     let body = upstream
-        .fetch_without_slot(&request.upstream_request, range, request.length)
+        .fetch_without_queueing(&request.upstream_request, range, request.length)
         .await?;
     let chunks = stream::try_unfold(body, |mut body| async move {
         Ok(body.read(usize::MAX).await?.map(|chunk| (chunk, body)))

@@ -52,7 +52,7 @@ impl Uploader {
             Ok(permit) => permit,
             Err(None) => return with_member_timeout(stream.send_last(&PieceReply::Busy)).await,
             Err(Some(_)) => {
-                return with_member_timeout(stream.send_last(&PieceReply::NotHeld)).await;
+                return with_member_timeout(stream.send_last(&PieceReply::NotCached)).await;
             }
         };
         // A shutdown waits for this upload until this guard is dropped.
@@ -93,7 +93,10 @@ impl Uploader {
         };
         let context = &self.pulls.context;
         let Some(blob) = context.store.find(&task) else {
-            return stream.send_last(&PieceReply::NotHeld).await.map(|()| None);
+            return stream
+                .send_last(&PieceReply::NotCached)
+                .await
+                .map(|()| None);
         };
         let _open_files = blob.keep_files_open().await;
 
@@ -107,11 +110,11 @@ impl Uploader {
                 Ok(read_piece) => read_piece,
                 Err(error) => {
                     tracing::debug!(%task, %error, "a piece could not be served");
-                    // The peer reports a `NotHeld` to the home, which then drops this node as a
+                    // The peer reports a `NotCached` to the home, which then drops this node as a
                     // holder. A temporary read error must not cause that.
                     let reply = match error {
                         StoreError::Unreadable { .. } => PieceReply::Busy,
-                        _ => PieceReply::NotHeld,
+                        _ => PieceReply::NotCached,
                     };
                     return stream.send_last(&reply).await.map(|()| None);
                 }

@@ -194,7 +194,7 @@ impl Uploader {
             // The peer reports bytes that have not matched their digest, or asks whether such bytes
             // forbid a client to resume its download.
             OpeningFrame::WrongBytesNotice(notice) => {
-                let reply = crate::pull::handle_notice(&self.pulls, &notice).await;
+                let reply = crate::pull::handle_damage_notice(&self.pulls, &notice).await;
                 stream.send_last(&reply).await
             }
             // `stored_piece_count` is the number of the task's pieces that the peer has.

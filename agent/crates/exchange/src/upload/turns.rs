@@ -78,7 +78,7 @@ impl TurnServer<'_> {
                     // A refusal of `None` means that this node is busy, or that its loop has not
                     // replied. Any other refusal means that this node has no piece of the task.
                     let reply = match refusal {
-                        Some(_) => TurnReply::NotHeld,
+                        Some(_) => TurnReply::NotCached,
                         None => TurnReply::Busy,
                     };
                     return with_member_timeout(self.sender.send_last(&reply)).await;

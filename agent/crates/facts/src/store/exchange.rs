@@ -124,7 +124,7 @@ impl FactExchange {
                 self.table_changed.notify_one();
             }
         }
-        if table.is_full() {
+        if table.is_over_limit() {
             self.table_over_limit.notify_one();
         }
     }
@@ -134,9 +134,9 @@ impl FactExchange {
     ///
     /// Recently fetched facts are evicted last, because a request is about to read them from the
     /// table, for example to decide whether a hub's 404 revokes a grant.
-    pub(super) fn evict_if_full(&self, is_on_node: impl Fn(&Digest) -> bool) {
+    pub(super) fn evict_if_over_limit(&self, is_on_node: impl Fn(&Digest) -> bool) {
         let mut table = lock(&self.table);
-        if !table.is_full() {
+        if !table.is_over_limit() {
             return;
         }
         let fetches = lock(&self.recent_fetches);
@@ -329,7 +329,7 @@ impl FactExchange {
             {
                 return facts.into_receiver_time(offset, now);
             }
-            facts.favour_withdrawals(now);
+            facts.shift_withdrawals_later(now);
         }
         // The facts may have been sent at any time from the Unix epoch (the default `WallTime`) up
         // to now, so this corrects only for a clock that is ahead.

@@ -18,7 +18,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use darter_common::clock::WallTime;
-use darter_common::sizes::{Sizes, THRESHOLD_LOG_TARGET};
+use darter_common::sizes::{LIMIT_REACHED_LOG_TARGET, Sizes};
 use darter_tracker::Digest;
 
 use crate::fact::{DEFAULT_REPOSITORY_GRANT_TTL, Fact, FactValue, Facts, Grantee, Scope, Subject};
@@ -63,7 +63,7 @@ impl FactTable {
         &self.scopes
     }
 
-    pub(super) fn is_full(&self) -> bool {
+    pub(super) fn is_over_limit(&self) -> bool {
         self.bytes > self.sizes.facts_bytes_max
     }
 
@@ -198,7 +198,7 @@ impl FactTable {
         is_on_node: impl Fn(&Digest) -> bool,
         is_in_use: impl Fn(&Scope, &Subject) -> bool,
     ) {
-        tracing::debug!(target: THRESHOLD_LOG_TARGET, "the table of facts is full");
+        tracing::debug!(target: LIMIT_REACHED_LOG_TARGET, "the table of facts is full");
         let content_digest = |(subject, fact): (&Subject, &Fact)| {
             let in_value = fact.last_value.as_ref().and_then(FactValue::digest);
             in_value
@@ -328,7 +328,7 @@ impl FactTable {
         if counted.clone().count() < self.sizes.grants_per_repository_max {
             return;
         }
-        tracing::debug!(target: THRESHOLD_LOG_TARGET, "the limit on grants is reached");
+        tracing::debug!(target: LIMIT_REACHED_LOG_TARGET, "the limit on grants is reached");
         // The path of a single file starts with a slash, and so does `MANIFESTS_ONLY_CLASS`. The
         // name of a class of a hub's files does not, nor does an image's digest.
         let is_for_class_or_image = |subject: &&Subject| match subject {
@@ -528,9 +528,9 @@ mod tests {
             put(&mut table, &long_repository, subject, fact);
         }
         // The last fact that was accepted may exceed twice the limit by its own size.
-        assert!(table.is_full() && table.bytes < 2 * BYTES_MAX + 4000);
+        assert!(table.is_over_limit() && table.bytes < 2 * BYTES_MAX + 4000);
         table.evict(|digest| *digest == Digest::Sha256(hash(0)), none_in_use);
-        assert!(!table.is_full());
+        assert!(!table.is_over_limit());
         assert!(
             needed
                 .iter()
@@ -610,10 +610,10 @@ mod tests {
                 let subject = flood_subject(format!("{number:3000}"));
                 put(&mut table, "b", subject, blob_at(2));
             }
-            assert!(table.is_full());
+            assert!(table.is_over_limit());
             let is_on_node = |_: &Digest| true;
             table.evict(is_on_node, none_in_use);
-            assert!(!table.is_full());
+            assert!(!table.is_over_limit());
             assert_eq!(table.scopes()[&scope("a")].len(), 3);
         }
     }

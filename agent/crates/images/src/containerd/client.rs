@@ -38,7 +38,7 @@ const COMMIT: i32 = 2;
 /// One of containerd's leases, which protects blobs and snapshots from its garbage collector until
 /// it expires. It has nothing to do with the leases of the swarm.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct RuntimeLease {
+pub(crate) struct ContainerdLease {
     pub(crate) id: String,
     pub(crate) created_at: SystemTime,
 }
@@ -70,7 +70,7 @@ impl RuntimeClient {
 
     /// Returns the image name of each container whose image is from a repository that ends in
     /// `path`, such as `team/app`. The registry does not matter.
-    pub(crate) async fn container_images(&self, path: &str) -> io::Result<Vec<String>> {
+    pub(crate) async fn images_used_by_containers(&self, path: &str) -> io::Result<Vec<String>> {
         let filter = format!("image~=\"/{path}[:@]\"");
         let method = "containers.v1.Containers/List";
         let list: ContainerList = self.call(method, TextMessage { text: filter }).await?;
@@ -83,12 +83,12 @@ impl RuntimeClient {
 
     /// Returns the leases that have an expiry. The leases that containerd creates to pull images
     /// have an expiry, and those of pods do not.
-    pub(crate) async fn expiring_leases(&self) -> io::Result<Vec<RuntimeLease>> {
+    pub(crate) async fn expiring_leases(&self) -> io::Result<Vec<ContainerdLease>> {
         let filter = format!("labels.\"{EXPIRE_LABEL}\"");
         let method = "leases.v1.Leases/List";
         let list: LeaseList = self.call(method, TextMessage { text: filter }).await?;
         let convert = |lease: LeaseMessage| {
-            Some(RuntimeLease {
+            Some(ContainerdLease {
                 created_at: lease.created_at?.into_system_time()?,
                 id: lease.id,
             })
@@ -205,7 +205,7 @@ impl RuntimeClient {
 
     /// Returns the snapshot of the top layer of each image that containerd has pulled. At the end
     /// of a pull, containerd names that snapshot in a label on the image's configuration blob.
-    pub(crate) async fn pulled_top_snapshots(&self) -> io::Result<BTreeSet<Digest>> {
+    pub(crate) async fn top_snapshots_of_pulled_images(&self) -> io::Result<BTreeSet<Digest>> {
         let label = format!("containerd.io/gc.ref.snapshot.{SNAPSHOTTER}");
         let filter = format!("labels.\"{label}\"");
         let method = "content.v1.Content/List";

@@ -237,12 +237,12 @@ mod tests {
 
     use super::KeepReply::{Done, Superseded};
     use super::*;
-    use crate::image::ImageContent;
+    use crate::image::ContentDescriptor;
 
     /// Returns an order from a rule, made at the Unix time `second`. Each of `digest_bytes` stands
     /// for one manifest or blob, whose digest repeats that byte. The first is the image's root.
     fn by_rule(name: &str, second: u64, digest_bytes: &[u8]) -> KeepOrder {
-        let contents = digest_bytes.iter().map(|byte| ImageContent {
+        let contents = digest_bytes.iter().map(|byte| ContentDescriptor {
             digest: Digest::Sha256([*byte; 32]),
             length: 1,
             manifest_type: None,

@@ -97,7 +97,7 @@ fn image_key(image: &Image) -> (ImageName, Option<Digest>) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::image::ImageContent;
+    use crate::image::ContentDescriptor;
 
     /// Returns the tags of the images whose orders are due. Each image is given as its tag, its
     /// `named_at` in seconds, and the number of its manifests and blobs.
@@ -106,7 +106,7 @@ mod tests {
             name: format!("r/a:{tag}").parse().unwrap(),
             named_at: SystemTime::UNIX_EPOCH + Duration::from_secs(seconds),
             contents: vec![
-                ImageContent {
+                ContentDescriptor {
                     digest: Digest::Sha256([tag; 32]),
                     length: 1,
                     manifest_type: None,

@@ -89,13 +89,13 @@ impl UnpackJob {
         steps: &[UnpackStep<'_>],
         state: &watch::Sender<UnpackState>,
     ) -> Result<(), JobError> {
-        self.delete_ended_containerd_leases().await?;
+        self.delete_unneeded_containerd_leases().await?;
         let result = tokio::select! {
             result = self.unpack(steps, state) => result,
             error = self.wait_until_disk_is_full() => Err(error),
         };
         result.and(
-            self.delete_ended_containerd_leases()
+            self.delete_unneeded_containerd_leases()
                 .await
                 .map_err(JobError::from),
         )
@@ -103,7 +103,7 @@ impl UnpackJob {
 
     /// Deletes the agent's leases that are no longer needed, as [`LeaseView::next_to_delete`]
     /// chooses them.
-    pub(super) async fn delete_ended_containerd_leases(&self) -> io::Result<()> {
+    pub(super) async fn delete_unneeded_containerd_leases(&self) -> io::Result<()> {
         // An image's *top snapshot* is that of its last layer. The top snapshots of the images that
         // containerd has pulled show which image leases can be deleted. So containerd is asked for
         // them only if an image lease exists.
@@ -117,7 +117,7 @@ impl UnpackJob {
             BTreeSet::new()
         } else {
             self.runtime
-                .pulled_top_snapshots()
+                .top_snapshots_of_pulled_images()
                 .await
                 .unwrap_or_default()
         };
@@ -150,7 +150,7 @@ impl UnpackJob {
         self.wait_for_pulls_to_end().await?;
         if self
             .runtime
-            .pulled_top_snapshots()
+            .top_snapshots_of_pulled_images()
             .await?
             .contains(&top_snapshot)
         {

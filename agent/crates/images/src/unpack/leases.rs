@@ -16,7 +16,7 @@ use std::time::{Duration, SystemTime};
 
 use darter_tracker::Digest;
 
-use crate::containerd::RuntimeLease;
+use crate::containerd::ContainerdLease;
 
 const IMAGE_PREFIX: &str = "darter-image-";
 const WORK_PREFIX: &str = "darter-work-";
@@ -36,12 +36,12 @@ const IMAGES_MAX: usize = 128;
 /// The leases at one moment.
 pub(super) struct LeaseView {
     /// Oldest first.
-    leases: Vec<RuntimeLease>,
+    leases: Vec<ContainerdLease>,
     now: SystemTime,
 }
 
 impl LeaseView {
-    pub(super) fn new(mut leases: Vec<RuntimeLease>, now: SystemTime) -> Self {
+    pub(super) fn new(mut leases: Vec<ContainerdLease>, now: SystemTime) -> Self {
         leases.sort_by_key(|lease| lease.created_at);
         Self { leases, now }
     }
@@ -110,7 +110,7 @@ impl LeaseView {
         leases.map(|lease| lease.id.clone()).collect()
     }
 
-    fn age(&self, lease: &RuntimeLease) -> Duration {
+    fn age(&self, lease: &ContainerdLease) -> Duration {
         let age = self.now.duration_since(lease.created_at);
         age.unwrap_or_default()
     }
@@ -139,7 +139,7 @@ mod tests {
 
     fn view(ids_and_ages_ms: &[(&str, u64)]) -> LeaseView {
         let now = SystemTime::now();
-        let lease = |&(id, age_ms): &(&str, u64)| RuntimeLease {
+        let lease = |&(id, age_ms): &(&str, u64)| ContainerdLease {
             id: id.to_owned(),
             created_at: now - Duration::from_millis(age_ms),
         };

@@ -23,7 +23,7 @@ use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 
 use super::log_skipped;
-use crate::image::{ImageContent, ImageName};
+use crate::image::{ContentDescriptor, ImageName};
 use crate::inventory::Inventory;
 use crate::manifest::{ImageManifest, media_type};
 use crate::members::ImageRequest;
@@ -92,7 +92,7 @@ impl Rollouts {
 
     /// Announces the new images that this node's containerd pulls. It starts from the manifests
     /// that registries serve to any client of this agent, and waits for containerd to store each.
-    pub(crate) async fn announce_runtime_pulls(&self) {
+    pub(crate) async fn announce_images_being_pulled(&self) {
         if !self.repositories.unpacks_any() {
             return;
         }
@@ -123,7 +123,7 @@ impl Rollouts {
     ///
     /// The plan cannot name another repository's private layer, because a registry checks that the
     /// layers of an image's manifest are in the manifest's own repository.
-    async fn plan_if_new(&self, scope: Scope, manifest: ImageContent) -> Option<UnpackPlan> {
+    async fn plan_if_new(&self, scope: Scope, manifest: ContentDescriptor) -> Option<UnpackPlan> {
         // The repository's name, as image names spell it, is a fact. The proxy records that fact
         // just after it has served the repository's first manifest, so it may not be there yet.
         sleep(POLL_INTERVAL).await;
@@ -146,7 +146,7 @@ impl Rollouts {
         let (digest, length) = UnpackPlan::config_digest_and_length(&manifest)
             .inspect_err(log_error)
             .ok()?;
-        let config = ImageContent {
+        let config = ContentDescriptor {
             digest,
             length,
             manifest_type: None,
@@ -161,7 +161,7 @@ impl Rollouts {
     }
 
     /// Waits until containerd has a manifest or a blob, and returns the time since it was stored.
-    async fn wait_until_stored(&self, item: ImageContent) -> Duration {
+    async fn wait_until_stored(&self, item: ContentDescriptor) -> Duration {
         loop {
             match self.inventory.content.runtime_stored_at(item).await {
                 Some(at) => return at.elapsed().unwrap_or_default(),

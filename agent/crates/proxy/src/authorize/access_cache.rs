@@ -5,14 +5,14 @@ use std::num::NonZeroUsize;
 use std::time::Duration;
 
 use darter_common::headers::fits_in_cache_entry;
-use darter_common::sizes::{Sizes, THRESHOLD_LOG_TARGET};
+use darter_common::sizes::{LIMIT_REACHED_LOG_TARGET, Sizes};
 use darter_facts::fact::Scope;
 use darter_images::manifest::Descriptor;
 use darter_tracker::Digest;
 use lru::LruCache;
 use tokio::time::Instant;
 
-use super::grant_cache::{CachedGrant, GrantCache};
+use super::grant_cache::{CachedCheck, GrantCache};
 use super::principal::OutageIdentity;
 use super::query::{AccessQuery, AccessResult, Repository, RepositoryItem};
 
@@ -96,14 +96,14 @@ impl AccessCache {
             | AccessResult::UnknownLength { .. }
             | AccessResult::Unavailable(_) => now,
         };
-        let entry = CachedGrant {
+        let entry = CachedCheck {
             value: access_result,
             decided_at: requested_at,
             expires_at,
         };
         self.access_results.insert(query, entry);
         if self.access_results.is_full() {
-            tracing::debug!(target: THRESHOLD_LOG_TARGET, "the cache of access results is full");
+            tracing::debug!(target: LIMIT_REACHED_LOG_TARGET, "the cache of access results is full");
         }
     }
 
@@ -142,7 +142,12 @@ impl AccessCache {
     }
 
     /// Records a blob's length from the registry's own response.
-    pub(super) fn record_length(&mut self, repository: &Repository, digest: Digest, length: u64) {
+    pub(super) fn record_confirmed_length(
+        &mut self,
+        repository: &Repository,
+        digest: Digest,
+        length: u64,
+    ) {
         self.blob_lengths.put((repository.clone(), digest), length);
     }
 

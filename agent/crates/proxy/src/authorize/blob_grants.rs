@@ -91,7 +91,7 @@ impl BlobGrants {
     /// Returns whether `identity` is anonymous, and the repository has served it a byte of a blob
     /// within `GRANT_TTL`. That shows the repository to be public, so a `HEAD` suffices to check
     /// access to its other blobs.
-    pub(super) fn is_anonymous_with_recent_read(
+    pub(super) fn has_recent_anonymous_read(
         &self,
         repository: &Repository,
         identity: OutageIdentity,

@@ -244,7 +244,7 @@ async fn is_item_content(
                 .unwrap_or(GATEWAY_MESSAGE_BYTES_MAX + 1)
                 .max(1);
             upstream
-                .get_ranges_from_cached_target(request, &[whole_range])
+                .get_ranges_via_cached_redirect(request, &[whole_range])
                 .await
         }
     };
@@ -305,7 +305,7 @@ async fn result_of_refusal(followed: FollowedResponse) -> AccessResult {
 /// forwarded, so that the client sees the real error.
 fn result_of_error(error: UpstreamError) -> AccessResult {
     // A rate-limiting or overloaded registry has neither granted nor refused access.
-    if error.is_outage() {
+    if error.is_outage_or_rate_limit() {
         AccessResult::Unavailable(Arc::new(error))
     } else {
         AccessResult::MustForward

@@ -20,7 +20,7 @@ use tokio::sync::OnceCell;
 use tokio::time::Instant;
 
 use super::access_cache::cacheable;
-use super::grant_cache::{CachedGrant, GrantCache};
+use super::grant_cache::{CachedCheck, GrantCache};
 use super::query::AccessResult;
 use crate::range;
 
@@ -116,7 +116,7 @@ impl FileChecks {
             grant: OnceCell::new(),
         });
         let expires_at = now + CHECK_TTL;
-        let cached = CachedGrant {
+        let cached = CachedCheck {
             value: check.clone(),
             decided_at: now,
             expires_at,

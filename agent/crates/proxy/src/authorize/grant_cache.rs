@@ -10,11 +10,11 @@ use tokio::time::Instant;
 
 /// An upstream's responses to authorization checks. A key names a client and some content. When the
 /// cache is full, it evicts the least recently used entry, and that client is checked again.
-pub(crate) struct GrantCache<K: Hash + Eq, V>(LruCache<K, CachedGrant<V>>);
+pub(crate) struct GrantCache<K: Hash + Eq, V>(LruCache<K, CachedCheck<V>>);
 
 /// The upstream's response to one check, and the time until which it is valid. Despite the name,
 /// the response may be a refusal.
-pub(crate) struct CachedGrant<V> {
+pub(crate) struct CachedCheck<V> {
     pub(crate) value: V,
     /// For a registry, the time at which it was asked. A grant is void if the registry has refused
     /// the same client after this time. The adapters for files and the hub do not read this field.
@@ -29,22 +29,22 @@ impl<K: Hash + Eq + Clone, V> GrantCache<K, V> {
 
     /// Returns an entry, unless it has expired. Only an entry from this method may authorize a
     /// client.
-    pub(crate) fn get(&mut self, key: &K, now: Instant) -> Option<&CachedGrant<V>> {
+    pub(crate) fn get(&mut self, key: &K, now: Instant) -> Option<&CachedCheck<V>> {
         self.0.get(key).filter(|grant| now < grant.expires_at)
     }
 
     /// Returns an entry even if it has expired, for a caller that does not authorize with it, and
     /// only needs what the response says about the content, such as its digest.
-    pub(crate) fn get_even_if_expired(&mut self, key: &K) -> Option<&CachedGrant<V>> {
+    pub(crate) fn get_even_if_expired(&mut self, key: &K) -> Option<&CachedCheck<V>> {
         self.0.get(key)
     }
 
     /// Like [`Self::get_even_if_expired`], but this does not count as a use of the entry.
-    pub(crate) fn peek(&self, key: &K) -> Option<&CachedGrant<V>> {
+    pub(crate) fn peek(&self, key: &K) -> Option<&CachedCheck<V>> {
         self.0.peek(key)
     }
 
-    pub(crate) fn insert(&mut self, key: K, grant: CachedGrant<V>) {
+    pub(crate) fn insert(&mut self, key: K, grant: CachedCheck<V>) {
         self.0.put(key, grant);
     }
 
@@ -83,7 +83,7 @@ mod tests {
     fn cache_with(keys: &str, now: Instant) -> GrantCache<char, ()> {
         let mut cache = GrantCache::new(CAPACITY);
         for key in keys.chars() {
-            let grant = CachedGrant {
+            let grant = CachedCheck {
                 value: (),
                 decided_at: now,
                 expires_at: now + LIFETIME,

@@ -92,7 +92,7 @@ pub(crate) fn accepts_index_for(request_headers: &HeaderMap, manifest_type: Mani
 }
 
 /// Returns the digest in a response's `Docker-Content-Digest`.
-pub(crate) fn named_digest(headers: &HeaderMap) -> Option<Digest> {
+pub(crate) fn docker_content_digest(headers: &HeaderMap) -> Option<Digest> {
     headers
         .get(CONTENT_DIGEST_HEADER)?
         .to_str()

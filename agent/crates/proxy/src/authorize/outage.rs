@@ -330,7 +330,7 @@ impl OutageGrants {
     }
 
     /// Returns the names under which facts know the node identity in a repository.
-    pub(crate) fn node_identity_names(&self, repository: &Repository) -> Vec<Grantee> {
+    pub(crate) fn node_identity_grantees(&self, repository: &Repository) -> Vec<Grantee> {
         let names = self
             .hasher
             .names_if_cached(repository, OutageIdentity::Node);
@@ -411,7 +411,7 @@ impl OutageGrants {
     }
 
     /// Returns whether the upstream's last response to `identity` was a grant, however old.
-    pub(crate) async fn was_last_granted(
+    pub(crate) async fn was_last_response_a_grant(
         &self,
         repository: &Repository,
         identity: OutageIdentity,
@@ -420,7 +420,7 @@ impl OutageGrants {
         self.has_any_grant(repository, &names).await
     }
 
-    /// Like [`Self::was_last_granted`], but a grant to anonymous clients counts as well.
+    /// Like [`Self::was_last_response_a_grant`], but a grant to anonymous clients counts as well.
     pub(crate) async fn had_own_or_public_access(
         &self,
         repository: &Repository,

@@ -38,9 +38,9 @@ impl Repository {
         when_registry_down: WhenRegistryDown,
     ) -> Self {
         let name = if path.name.is_empty() {
-            path.prefixed_repository()
+            path.repository_with_path_prefix()
         } else {
-            path.prefixed_repository() + &request.repository_name_suffix()
+            path.repository_with_path_prefix() + &request.repository_name_suffix()
         };
         Self {
             registry,

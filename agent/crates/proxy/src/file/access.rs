@@ -5,7 +5,7 @@
 //! [`GRANT_TTL`], to any member. A fetch of pieces counts, so nodes that download the file together
 //! need no further request, and a URL that works only once can be shared. A member that has got
 //! such bytes tells the others when it did, with a *note*. That is a short value that a home stores
-//! for the cluster. Its key is a hash of the URL and the credentials (`name::for_any_version`).
+//! for the cluster. Its key is a hash of the URL and the credentials (`name::all_versions_key`).
 
 use std::time::Duration;
 
@@ -123,7 +123,7 @@ pub(super) async fn confirm_read_access(
     if granted_at >= started_at {
         let encoded_age = postcard::to_stdvec(&granted_at.elapsed()).ok();
         let blobs = services.blobs.clone();
-        let write_note = blobs.note(name::for_any_version(request), encoded_age);
+        let write_note = blobs.read_or_write_note(name::all_versions_key(request), encoded_age);
         // The next node should find the note, but a dead home must not hold up this client.
         let write_note = tokio::spawn(write_note.in_current_span());
         let _ = timeout(NOTE_TIMEOUT, write_note).await;
@@ -138,7 +138,9 @@ async fn read_note(services: &Services, request: &UpstreamRequest) -> Option<Ins
     let blobs = services.blobs.clone();
     let asked_at = Instant::now();
     let new_text = None;
-    let (text, note_age) = blobs.note(name::for_any_version(request), new_text).await;
+    let (text, note_age) = blobs
+        .read_or_write_note(name::all_versions_key(request), new_text)
+        .await;
     // A missing note is empty, and so does not decode.
     let grant_age = note_age.checked_add(postcard::from_bytes(&text).ok()?)?;
     asked_at

@@ -56,7 +56,7 @@ pub(crate) fn for_version(
     let strips_signature = true;
     let mut url = strip_parameters(&request.url.to_string(), &hints.filter, strips_signature);
     // A digest that does not come from `darter get` comes from a link in a package index.
-    let is_package_with_digest = digest.is_some() && !hints.is_from_darter_get;
+    let is_package_with_digest = digest.is_some() && !hints.has_file_request_header;
     // pip 26.3.1 escapes `+` and `!` in the links of an index, and uv does not. Both must get the
     // same task.
     // <https://github.com/pypa/pip/blob/26.3.1/src/pip/_internal/models/link.py>
@@ -140,7 +140,7 @@ pub(super) fn is_shared_as_public(request: &UpstreamRequest, response: &HeaderMa
 /// Returns a name for all versions of a file, as one set of credentials requests it. No content is
 /// stored under this name. It is only a key, for example for the time at which a member was last
 /// granted the file.
-pub(crate) fn for_any_version(request: &UpstreamRequest) -> TaskId {
+pub(crate) fn all_versions_key(request: &UpstreamRequest) -> TaskId {
     let hasher = blake3::Hasher::new_derive_key("darter: any version of a file");
     let mut name = NameHasher { hasher };
     name.add_field(request.url.to_string().as_bytes());

@@ -79,7 +79,7 @@ pub(super) fn url_at_named_commit(url: &Uri, response_headers: &HeaderMap) -> Op
 /// Returns the path on the agent to which the client should be redirected. It leads to the file at
 /// the commit that the hub's response names. Returns `None` if there is no such path, if the client
 /// has requested it already, or if the client would not resume there.
-pub(super) fn commit_location(
+pub(super) fn redirect_to_commit_if_needed(
     client_request: &ClientRequest,
     response_headers: &HeaderMap,
 ) -> Option<String> {

@@ -10,7 +10,7 @@ use std::time::Duration;
 use darter_common::expiring::Expiring;
 use darter_common::headers::fits_in_cache_entry;
 use darter_common::lock::lock;
-use darter_common::sizes::{Sizes, THRESHOLD_LOG_TARGET};
+use darter_common::sizes::{LIMIT_REACHED_LOG_TARGET, Sizes};
 use darter_upstream::{Auth, CredentialHash, UpstreamRequest};
 use http::Uri;
 use tokio::sync::Semaphore;
@@ -20,7 +20,7 @@ use super::file_url;
 use super::metadata::HubFile;
 use super::prepare::OutagePreparation;
 use crate::authorize::GRANT_TTL;
-use crate::authorize::grant_cache::{CachedGrant, GrantCache};
+use crate::authorize::grant_cache::{CachedCheck, GrantCache};
 use crate::background::BackgroundTasks;
 
 /// The number of commits that are *prepared* at once. To prepare a commit is to save the listing of
@@ -86,7 +86,7 @@ impl HubGrants {
             && let Some(url) = file_url::url_at_named_commit(&request.url, &file.headers)
         {
             let now = Instant::now();
-            let grant = CachedGrant {
+            let grant = CachedCheck {
                 value: file.clone(),
                 decided_at: now,
                 expires_at: now + GRANT_TTL,
@@ -94,7 +94,7 @@ impl HubGrants {
             let mut grants = lock(&self.files);
             grants.insert((url, request.credential_hash()), grant);
             if grants.is_full() {
-                tracing::debug!(target: THRESHOLD_LOG_TARGET, "the table of hub grants is full");
+                tracing::debug!(target: LIMIT_REACHED_LOG_TARGET, "the table of hub grants is full");
             }
         }
     }

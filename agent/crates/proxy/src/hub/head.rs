@@ -15,7 +15,7 @@ use super::metadata::{HubFile, parse_file};
 use super::redirect::REDIRECTS_MAX;
 use crate::authorize::{AccessResult, check_file};
 use crate::endpoint::unescape;
-use crate::forward::{UpstreamResponse, adapt_head_failure_to_method};
+use crate::forward::{UpstreamResponse, fix_head_failure_content_length};
 use crate::open::SWARM_FILE_BYTES_MIN;
 use crate::outcome::{Failure, Outcome, Reply, ServedFrom};
 
@@ -217,7 +217,7 @@ impl HubRequest<'_> {
             }
         }
         let adapt_to_method =
-            |failure| adapt_head_failure_to_method(failure, &client_request.method);
+            |failure| fix_head_failure_content_length(failure, &client_request.method);
         let response = self
             .require_success(head_response)
             .map_err(adapt_to_method)?;

@@ -359,7 +359,10 @@ impl HubFacts {
 
     /// Returns a saved API response about a commit. A commit never changes, so the members are
     /// asked only if this node has no such response.
-    pub(super) async fn saved_commit_response(&self, subject: Subject) -> Option<SavedResponse> {
+    pub(super) async fn saved_response_about_commit(
+        &self,
+        subject: Subject,
+    ) -> Option<SavedResponse> {
         let mut fact = self.local_fact(&subject);
         if fact.value().is_none() {
             fact = self.fetch_from_members(subject).await;

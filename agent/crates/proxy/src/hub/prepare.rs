@@ -50,12 +50,12 @@ impl OutagePreparation {
         let _ = timeout(TIMEOUT, self.get_all()).await;
     }
 
-    /// Gets the pages of the listing (`HubItem::ROOT`), and then the description
+    /// Gets the pages of the listing (`HubItem::ROOT_LISTING`), and then the description
     /// (`HubItem::RevisionDescription`). Stops at the first failure.
     async fn get_all(&self) -> Option<()> {
         let mut query = FIRST_PAGE_QUERY.to_owned();
         for _ in 0..PAGES_MAX {
-            let page = self.get(HubItem::ROOT, &[&query]).await?;
+            let page = self.get(HubItem::ROOT_LISTING, &[&query]).await?;
             match NextPage::from_headers(&documents::headers(&page)) {
                 NextPage::Query(next) => query = next,
                 // `UnsafeToSave` means that the link to the next page has no query, or that it may
@@ -77,7 +77,7 @@ impl OutagePreparation {
             // The document's bytes are read and discarded, because that leaves a copy in this
             // node's cache, beside the model's files.
             if let Some(saved) = hub_facts
-                .saved_commit_response(item.subject(query, &self.commit))
+                .saved_response_about_commit(item.subject(query, &self.commit))
                 .await
                 && let Some(chunks) =
                     documents::open(&self.services.blobs, &hub_facts.repository, &saved).await
@@ -95,7 +95,7 @@ impl OutagePreparation {
         let hub_facts = &self.hub_facts;
         let commit = &self.commit;
         let forwarder = &self.services.forwarder;
-        let wants_listing = item == HubItem::ROOT;
+        let wants_listing = item == HubItem::ROOT_LISTING;
         let api_call = format!(
             "{}/{commit}",
             if wants_listing { "tree" } else { "revision" }

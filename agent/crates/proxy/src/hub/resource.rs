@@ -93,7 +93,7 @@ pub(super) enum HubItem {
 
 impl HubItem {
     /// The listing of the whole repository.
-    pub(super) const ROOT: Self = Self::Tree(String::new());
+    pub(super) const ROOT_LISTING: Self = Self::Tree(String::new());
 
     /// Returns the subject of the fact about this item at a revision. `query` is the result of
     /// `canonical_query`. The subject's fields are separated by spaces, which is unambiguous

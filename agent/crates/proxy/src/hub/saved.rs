@@ -27,7 +27,7 @@ impl HubDocuments {
     /// Returns whether a file of this length is saved as a document. A longer file needs no saving,
     /// because it is shared through the swarm.
     #[must_use]
-    pub fn is_small_file(length: u64) -> bool {
+    pub fn is_too_short_for_swarm(length: u64) -> bool {
         length < SWARM_FILE_BYTES_MIN
     }
 

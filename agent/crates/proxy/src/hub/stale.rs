@@ -109,7 +109,7 @@ impl StaleSearch<'_> {
         let subjects = [
             hub_facts.item_subject_at(commit),
             hub_facts.item_subject_at(&resource.revision),
-            HubItem::ROOT.subject(FIRST_PAGE_QUERY, commit),
+            HubItem::ROOT_LISTING.subject(FIRST_PAGE_QUERY, commit),
             Subject::Revision(commit.clone()),
         ];
         let allows = self
@@ -311,7 +311,7 @@ impl StaleSearch<'_> {
             .filter(|query| *query != requested_query);
         for query in other_queries.filter(has_requested_fields) {
             let subject = HubItem::RevisionDescription.subject(query, commit);
-            if let Some(saved) = self.hub_facts.saved_commit_response(subject).await
+            if let Some(saved) = self.hub_facts.saved_response_about_commit(subject).await
                 && let Some(stale_content) = self.api_response(saved).await
             {
                 return Some(stale_content);
@@ -340,7 +340,7 @@ impl StaleSearch<'_> {
         loop {
             let page = self
                 .hub_facts
-                .saved_commit_response(HubItem::ROOT.subject(&query, commit));
+                .saved_response_about_commit(HubItem::ROOT_LISTING.subject(&query, commit));
             let page = page.await?;
             let next = NextPage::from_headers(&documents::headers(&page));
             pages.push(page);

@@ -146,7 +146,10 @@ pub(super) fn node_identity_for(
         && client_request.url().query().is_none();
     // The agent withholds a client's credentials if they are meant for another server. Such a
     // request does not get the node identity either.
-    if !may_receive_password || !client_request.is_read() || client_request.is_anonymized() {
+    if !may_receive_password
+        || !client_request.is_read()
+        || client_request.withholds_client_credentials()
+    {
         return None;
     }
     let name = ImageName::from_registry_path(&registry.authority(), path)?;

@@ -32,7 +32,7 @@ impl RequestIdentifier {
         // The exception is `darter get` at the port `endpoints.listen` (`endpoints_only`). That
         // port serves only endpoints and S3, and no plain files.
         let is_plain_file_download =
-            inbound.is_preheat || request.hints.is_from_darter_get && !inbound.endpoints_only;
+            inbound.is_preheat || request.hints.has_file_request_header && !inbound.endpoints_only;
         // S3 is open to the same clients as the endpoints.
         if !inbound.may_use_endpoints() || is_plain_file_download {
             return Ok(None);

@@ -8,7 +8,7 @@ use http::Uri;
 use url::{Origin, Position, Url};
 
 use super::html;
-use super::paths::{PACKAGES_FOLDER, PREFIX, PackagePath, scheme_of};
+use super::paths::{PACKAGES_FOLDER, PREFIX, PackagePath, scheme_for_package_server};
 use crate::endpoint::Endpoint;
 use crate::rewrite;
 
@@ -113,7 +113,7 @@ impl IndexPage {
         // agent would use for this server.
         if has_credentials
             || is_new_server_in_user_text
-            || url.scheme() != scheme_of(&self.index, server)
+            || url.scheme() != scheme_for_package_server(&self.index, server)
             || server.parse::<HostPort>().is_err()
         {
             // The client follows this link directly, so a relative link must become absolute.

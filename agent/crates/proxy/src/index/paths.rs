@@ -64,7 +64,7 @@ fn parse(index: &Arc<Endpoint>, request: EndpointRequest<'_>) -> Result<Target, 
         });
     };
     if !is_read {
-        return Err(Refusal::WriteToLinkedHost);
+        return Err(Refusal::WriteToPackageServer);
     }
     // The digest goes into `hints`, which describe the file for its task. `links` maps the URLs in
     // the response's headers to paths of the agent. Those URLs can lead to other files, so their
@@ -79,7 +79,7 @@ fn parse(index: &Arc<Endpoint>, request: EndpointRequest<'_>) -> Result<Target, 
         .ok_or(Refusal::Malformed("the path is invalid"))?;
     let page_url = index.upstream_url(&package.page, "")?;
     let mut page_request = UpstreamRequest::new(page_url, request.headers.clone());
-    cookies::select_for_upstream(&mut page_request.headers, &index.server);
+    cookies::keep_cookies_for_upstream(&mut page_request.headers, &index.server);
     // A trusted client is one that is known to be on this machine, and it may reach any host. For
     // any other client, the page must link to the package's server.
     let required_link = if request.is_trusted_client {
@@ -97,7 +97,7 @@ fn parse(index: &Arc<Endpoint>, request: EndpointRequest<'_>) -> Result<Target, 
 
 /// Returns the scheme for a package's server. Only the index's own server may be reached without
 /// TLS.
-pub(super) fn scheme_of<'a>(index: &'a Endpoint, server: &str) -> &'a str {
+pub(super) fn scheme_for_package_server<'a>(index: &'a Endpoint, server: &str) -> &'a str {
     let is_index_server = index
         .url
         .authority()
@@ -173,9 +173,12 @@ impl<'a> PackagePath<'a> {
     /// Returns the package's URL on its own server. `query` includes its question mark.
     fn url(&self, index: &Endpoint, query: &str) -> Option<Uri> {
         let Self { server, path, .. } = self;
-        format!("{}://{server}{path}{query}", scheme_of(index, server))
-            .parse()
-            .ok()
+        format!(
+            "{}://{server}{path}{query}",
+            scheme_for_package_server(index, server)
+        )
+        .parse()
+        .ok()
     }
 }
 

@@ -24,8 +24,8 @@ use super::limits::{BUFFER_BYTES_MAX, HEADERS_TIMEOUT, IDLE_TIMEOUT};
 use super::transfers::REQUEST_GAP_MAX;
 use crate::body::ResponseBody;
 use crate::clients::activity::Activity;
-use crate::framing::closes_connection;
 use crate::framing::heads::{HEADER_BYTES_MAX, HEADERS_MAX, inspect_heads};
+use crate::framing::must_close_connection_after;
 
 /// Serves requests until the connection ends or is upgraded.
 ///
@@ -54,7 +54,7 @@ pub(super) async fn serve<F>(
         }
         request_arrived.notify_one();
         let is_connect = request.method() == Method::CONNECT;
-        let forbids_next_request = closes_connection(&request);
+        let forbids_next_request = must_close_connection_after(&request);
         let has_expect = request.headers().contains_key(EXPECT);
         let supports_chunked_encoding = request.version() != Version::HTTP_10;
         let heartbeat = heartbeat::is_needed(&request).then(|| heartbeat.clone());

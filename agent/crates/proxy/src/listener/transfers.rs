@@ -235,7 +235,7 @@ impl Transfers {
     /// the listeners resume for at least `pause_max`, and the attempt is repeated.
     ///
     /// If this future is cancelled, call [`Self::resume_accepting`].
-    pub async fn pause_until_idle(&self, pause_max: Duration) {
+    pub async fn pause_accepting_until_idle(&self, pause_max: Duration) {
         loop {
             self.wait_for_running().await;
             self.is_paused.send_replace(true);
@@ -247,7 +247,7 @@ impl Transfers {
         }
     }
 
-    /// Lets the listeners accept clients again after `Self::pause_until_idle`.
+    /// Lets the listeners accept clients again after `Self::pause_accepting_until_idle`.
     pub fn resume_accepting(&self) {
         self.is_paused.send_replace(false);
     }
@@ -321,7 +321,11 @@ mod tests {
             assert!(is_paused_at_ms(122_000).await);
             drop(short);
         };
-        join(transfers.pause_until_idle(Duration::from_secs(4)), clients).await;
+        join(
+            transfers.pause_accepting_until_idle(Duration::from_secs(4)),
+            clients,
+        )
+        .await;
         // The last transfer has ended at 122 s, and `REQUEST_GAP_MAX` has passed since.
         assert_eq!(start.elapsed().as_secs(), 123);
         assert!(*transfers.is_paused.borrow());

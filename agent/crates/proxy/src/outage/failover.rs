@@ -193,7 +193,7 @@ pub(crate) struct Failover {
 
 impl Failover {
     /// Creates the failover of a request that may also be sent `via` a pull-through cache. That
-    /// route starts first, unless it has `is_last_resort`. In that case it starts only if the
+    /// route starts first, unless it has `is_last_resort_route`. In that case it starts only if the
     /// client's own route is unreachable.
     pub(crate) fn new(
         own: RouteConfig,
@@ -204,7 +204,7 @@ impl Failover {
         let own = (RouteId::Own, own);
         let ((first_id, first), next_route) = match via {
             None => (own, None),
-            Some(via) if via.is_last_resort => (own, Some((RouteId::Via, via))),
+            Some(via) if via.is_last_resort_route => (own, Some((RouteId::Via, via))),
             Some(via) => ((RouteId::Via, via), Some(own)),
         };
         Self {
@@ -237,7 +237,7 @@ impl Failover {
                 // limit would gain nothing.
                 if stale_kind == Some(StaleKind::SignIn) {
                     for route in &mut self.routes {
-                        route.give_up_if_rate_limited(now);
+                        route.end_retries_if_rate_limited(now);
                     }
                 }
                 let next = self.phase_after_lookup(stale_kind, upstreams, now);
@@ -382,7 +382,7 @@ impl Failover {
             }
             Phase::Revalidating => {
                 for route in &mut self.routes {
-                    if route.reattempt_if_recovering(upstreams, now) {
+                    if route.reattempt_if_may_have_recovered(upstreams, now) {
                         self.attempts_under_way += 1;
                         actions.push(Action::Send(route.id));
                     }

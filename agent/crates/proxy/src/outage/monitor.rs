@@ -195,7 +195,7 @@ impl UpstreamMonitor {
     /// this does not need the upstream to have served a client.
     pub(crate) async fn refresh_baseline(&self, target: &ProbeTarget) {
         if !self.has_recent_baseline.contains(target)
-            && let Ok(response) = self.prober.probe_raw(target).await
+            && let Ok(response) = self.prober.probe_without_judging(target).await
         {
             self.record_baseline_if_due(target, &response);
         }
@@ -216,14 +216,14 @@ impl UpstreamMonitor {
 
     /// Probes an upstream for its challenge, and returns the response's headers. Returns `None` if
     /// the probe fails, or if there has been one within [`CHALLENGE_PROBE_INTERVAL`].
-    pub(crate) async fn probe_headers(&self, target: &ProbeTarget) -> Option<HeaderMap> {
+    pub(crate) async fn probe_for_challenge(&self, target: &ProbeTarget) -> Option<HeaderMap> {
         if !self
             .has_recent_challenge_probe
             .insert_if_absent(target.clone())
         {
             return None;
         }
-        let response = timeout(PROBE_WAIT_MAX, self.prober.probe_raw(target)).await;
+        let response = timeout(PROBE_WAIT_MAX, self.prober.probe_without_judging(target)).await;
         let (head, ()) = response.ok()?.ok()?.into_parts();
         Some(head.headers)
     }

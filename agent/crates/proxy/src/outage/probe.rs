@@ -32,7 +32,7 @@ use http_body_util::{BodyExt as _, Limited};
 use serde_json::Value;
 use tokio::time::timeout;
 
-use crate::authorize::headers::{described_manifest, is_html_or_xml, named_digest};
+use crate::authorize::headers::{described_manifest, docker_content_digest, is_html_or_xml};
 
 /// The limit on the upstreams for which probe results are remembered. Beyond it, the least recently
 /// used upstream is forgotten.
@@ -214,12 +214,15 @@ impl Prober {
     }
 
     /// Sends one probe, and returns the head of the response without judging it.
-    pub(crate) async fn probe_raw(
+    pub(crate) async fn probe_without_judging(
         &self,
         target: &ProbeTarget,
     ) -> Result<Response<()>, UpstreamError> {
         let (server_url, request) = self.build_request(target);
-        let mut response = self.upstream.send_to_realm(&server_url, request).await?;
+        let mut response = self
+            .upstream
+            .send_without_signing_in(&server_url, request)
+            .await?;
         let body = Limited::new(&mut response, BODY_BYTES_MAX).collect();
         let _ = timeout(UNUSED_BODY_TIMEOUT, body).await;
         Ok(response.map(drop))
@@ -300,13 +303,13 @@ impl Prober {
     fn record_tag(&self, target: &ProbeTarget, headers: &HeaderMap, sent_at: WallTime) {
         if let Some(path) = RegistryPath::parse(target.url.path())
             && let Resource::Tag(tag) = &path.resource
-            && let Some(digest) = named_digest(headers)
+            && let Some(digest) = docker_content_digest(headers)
             && let Ok(Some(length)) = content_length(headers)
             && let Some(resolved_tag) = described_manifest(digest, length, headers)
         {
             let scope = Scope {
                 server: target.server.to_string(),
-                repository: path.prefixed_repository(),
+                repository: path.repository_with_path_prefix(),
             };
             let value = FactValue::Manifest(resolved_tag);
             self.facts
@@ -350,10 +353,12 @@ impl Prober {
                     .send(request.map(|_| UpstreamRequestBody::empty()))
                     .await
             } else {
-                // Unlike `Upstream::send`, `send_to_realm` answers no challenge, and follows
-                // redirects only on the same server. It is named after token services, but suits
-                // any of these probes.
-                self.upstream.send_to_realm(&server_url, request).await
+                // Unlike `Upstream::send`, `send_without_signing_in` answers no challenge, and
+                // follows redirects only on the same server. It is named after token services, but
+                // suits any of these probes.
+                self.upstream
+                    .send_without_signing_in(&server_url, request)
+                    .await
             };
             let response = match response {
                 // The client contacts the registry behind a pull-through cache by itself, and may

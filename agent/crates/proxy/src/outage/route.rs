@@ -55,11 +55,11 @@ pub(crate) struct RouteConfig {
     /// Whether the request is for a registry's `/v2/`.
     pub(crate) is_for_api_root: bool,
     /// Whether the client uses the agent as a mirror, and so has other hosts to try after an error.
-    pub(crate) is_mirrored: bool,
+    pub(crate) uses_agent_as_mirror: bool,
     /// Whether the route leads to a pull-through cache that gets none of the client's credentials.
-    pub(crate) is_anonymized: bool,
+    pub(crate) withholds_client_credentials: bool,
     /// Whether the route is used only if the other one cannot be reached at all.
-    pub(crate) is_last_resort: bool,
+    pub(crate) is_last_resort_route: bool,
 }
 
 /// What the decision to fail over needs to know about a failed attempt.
@@ -124,14 +124,14 @@ impl Route {
         self.last_failure = Some(failure);
         self.has_raised_suspicion = false;
         if self.config.info.mutable_ref.is_none() {
-            self.give_up_if_rate_limited(now);
+            self.end_retries_if_rate_limited(now);
         }
     }
 
     /// Ends the attempts if the last failure was a 429. Call this if the stale response does not
     /// resolve a tag or branch, because waiting for the limit to end then gains nothing.
-    pub(super) fn give_up_if_rate_limited(&mut self, now: Instant) {
-        if self.attempts.is_rate_limited() {
+    pub(super) fn end_retries_if_rate_limited(&mut self, now: Instant) {
+        if self.attempts.was_last_failure_429() {
             self.attempts.give_up(now);
         }
     }
@@ -153,7 +153,7 @@ impl Route {
 
     /// Gives an upstream that [may have recovered](Self::may_have_recovered) more time to respond.
     /// Returns whether the caller must send another attempt, because the last one has ended.
-    pub(super) fn reattempt_if_recovering(
+    pub(super) fn reattempt_if_may_have_recovered(
         &mut self,
         upstreams: &impl UpstreamView,
         now: Instant,
@@ -218,7 +218,7 @@ impl Route {
         if self.verdict != Verdict::Healthy && !self.has_raised_suspicion {
             self.has_raised_suspicion = true;
             // An upstream that sends 429 is up, and needs no probe.
-            if !self.attempts.is_rate_limited() {
+            if !self.attempts.was_last_failure_429() {
                 for upstream in info.upstreams_to_probe() {
                     let is_needed = info.needed_upstreams().any(|needed| needed == upstream);
                     suspicions.push(Suspicion {
@@ -283,7 +283,7 @@ impl Route {
         }
         let is_down = |upstream| {
             self.attempts
-                .is_down(&upstreams.status(upstream).health, now)
+                .probes_show_ongoing_outage(&upstreams.status(upstream).health, now)
         };
         // A failed probe of the tag at the fallback may be a rate limit or an outage. Only a probe
         // of the fallback's root tells which, and `when_registry_down: allow` applies only in an
@@ -320,7 +320,7 @@ impl Route {
     /// Returns whether the failures could be a limit on this client or node, and not an outage.
     pub(super) fn may_be_rate_limited(&self, upstreams: &impl UpstreamView, now: Instant) -> bool {
         match self.verdict {
-            Verdict::Healthy | Verdict::Suspect => self.attempts.is_rate_limited(),
+            Verdict::Healthy | Verdict::Suspect => self.attempts.was_last_failure_429(),
             Verdict::Limiting => true,
             Verdict::Down => {
                 let info = &self.config.info;
@@ -349,7 +349,7 @@ impl Route {
     pub(super) fn may_have_recovered(&self, upstreams: &impl UpstreamView, now: Instant) -> bool {
         let mut root_and_tag = self.config.info.fallback_root_and_tag();
         self.has_little_evidence()
-            || root_and_tag.any(|target| upstreams.status(target).health.is_silent(now))
+            || root_and_tag.any(|target| upstreams.status(target).health.are_probes_hanging(now))
     }
 
     /// Returns whether this route is failing badly enough for the `next` one to be started too.
@@ -359,7 +359,7 @@ impl Route {
         upstreams: &impl UpstreamView,
         now: Instant,
     ) -> bool {
-        if next.is_last_resort {
+        if next.is_last_resort_route {
             // This route leads to the registry, and `next` to a cache. The client might delete or
             // retag the digest that its tag resolves to, and a cache may give it an outdated
             // digest. A registry that still responds might then change the wrong image, so the
@@ -374,7 +374,7 @@ impl Route {
         let do_probes_hang = upstreams
             .status(&self.config.info.upstream)
             .health
-            .is_silent(now);
+            .are_probes_hanging(now);
         self.has_failed_attempt()
             || self.verdict.allows_stale_response()
             || (self.verdict == Verdict::Suspect && do_probes_hang)
@@ -389,7 +389,7 @@ impl Route {
         &self,
         upstreams: &impl UpstreamView,
     ) -> Option<Arc<UpstreamError>> {
-        if self.verdict != Verdict::Down || !self.config.is_mirrored {
+        if self.verdict != Verdict::Down || !self.config.uses_agent_as_mirror {
             return None;
         }
         let info = &self.config.info;
@@ -403,7 +403,7 @@ impl Route {
 
     /// Returns whether a request with two routes need not wait any longer for this one.
     pub(super) fn is_exhausted(&self) -> bool {
-        if self.config.is_anonymized {
+        if self.config.withholds_client_credentials {
             // The client does not know of this cache, so it must not be kept waiting once the cache
             // is down, even if the attempt there still hangs.
             self.verdict == Verdict::Down

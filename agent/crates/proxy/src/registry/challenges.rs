@@ -59,16 +59,17 @@ pub(crate) struct Challenges {
 /// Returns whether a request is one that a registry would challenge first: a read of the root
 /// (`/v2/`) or of a repository's content, without `Authorization`. A request from which the agent
 /// has removed the client's credentials does not count.
-pub(super) fn is_before_sign_in(client_request: &ClientRequest, path: &RegistryPath) -> bool {
+pub(super) fn is_read_before_sign_in(client_request: &ClientRequest, path: &RegistryPath) -> bool {
     let is_read_without_authorization = client_request.is_read()
         && !client_request.upstream_request.has_authorization()
-        && !client_request.is_anonymized();
+        && !client_request.withholds_client_credentials();
     is_read_without_authorization
-        && (path.is_content() || matches!(path.resource, Resource::Root | Resource::Referrers(_)))
+        && (path.is_blob_or_manifest()
+            || matches!(path.resource, Resource::Root | Resource::Referrers(_)))
 }
 
 /// Returns the key of the request's repository and the key of the registry's root, if the request
-/// [`is_before_sign_in`].
+/// [`is_read_before_sign_in`].
 fn keys(client_request: &ClientRequest, path: &RegistryPath) -> Option<[ChallengeKey; 2]> {
     let key = |name: &str| {
         let credential_hash = client_request.upstream_request.credential_hash();
@@ -79,12 +80,16 @@ fn keys(client_request: &ClientRequest, path: &RegistryPath) -> Option<[Challeng
             credential_hash,
         )
     };
-    is_before_sign_in(client_request, path).then(|| [key(&path.name), key("")])
+    is_read_before_sign_in(client_request, path).then(|| [key(&path.name), key("")])
 }
 
 impl Challenges {
     /// Records that the registry has served the request without a challenge.
-    pub(super) fn record_served(&self, client_request: &ClientRequest, path: &RegistryPath) {
+    pub(super) fn record_served_without_challenge(
+        &self,
+        client_request: &ClientRequest,
+        path: &RegistryPath,
+    ) {
         if let Some([key, _]) = keys(client_request, path) {
             self.latest.insert(key, Vec::new());
         }
@@ -127,7 +132,7 @@ impl Challenges {
             .as_ref()
             == Some(&url);
         if !is_known && may_influence_realm(client_request.headers()) {
-            url = token::url_without_scope(&monitor.probe_headers(&root?).await?)?;
+            url = token::url_without_scope(&monitor.probe_for_challenge(&root?).await?)?;
         }
         self.token_urls
             .insert(client_request.contacted_server.clone(), url);

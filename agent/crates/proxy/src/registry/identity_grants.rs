@@ -72,7 +72,7 @@ pub(super) fn check_after_refusal(request: &RegistryRequest<'_>) {
         let work = async move {
             let grants = &check.authorizer.outage_grants;
             if grants
-                .was_last_granted(&check.repository, OutageIdentity::Node)
+                .was_last_response_a_grant(&check.repository, OutageIdentity::Node)
                 .await
             {
                 check.run(CHECK_INTERVAL_AFTER_REFUSAL).await;
@@ -99,7 +99,7 @@ pub(super) async fn renew_refused_password(
     {
         return false;
     }
-    match identity.explain_refusal(refused_request).await {
+    match identity.renew_or_explain_refusal(refused_request).await {
         RefusalCause::OldPassword(renewed_request) => {
             client_request
                 .notes
@@ -212,7 +212,7 @@ impl IdentityCheck {
         let grants = &self.authorizer.outage_grants;
         let mut subjects = Vec::new();
         // The identity has one grantee for each current or retired cluster secret.
-        for grantee in grants.node_identity_names(&self.repository) {
+        for grantee in grants.node_identity_grantees(&self.repository) {
             subjects.push(Subject::Access(grantee));
             subjects.extend(
                 self.manifest
@@ -281,7 +281,7 @@ impl IdentityCheck {
         if !matches!(result, CheckResult::Refused) {
             return result;
         }
-        match self.identity.explain_refusal(&request).await {
+        match self.identity.renew_or_explain_refusal(&request).await {
             RefusalCause::OldPassword(renewed_request) => self.ask(&renewed_request, witness).await,
             RefusalCause::IdentityRefused => CheckResult::Refused,
             RefusalCause::Unknown => CheckResult::Unknown,

@@ -14,7 +14,7 @@
 //! refuse the GET, for example of a vulnerable image. At a metered registry, a grant from a HEAD
 //! suffices, because each GET would use up quota.
 
-use darter_common::single_flight::JoinOutcome;
+use darter_common::single_flight::FlightResult;
 use darter_swarm::tags::ResolvedTag;
 use darter_tracker::Digest;
 use darter_upstream::{UpstreamError, UpstreamRequest};
@@ -25,7 +25,7 @@ use super::manifest::{self, ServedManifest};
 use super::request::RegistryRequest;
 use super::tags::TagQuery;
 use crate::authorize::{AccessResult, RepositoryItem};
-use crate::forward::adapt_head_failure_to_method;
+use crate::forward::fix_head_failure_content_length;
 use crate::outcome::Failure;
 
 /// A manifest, or `None` if the registry must be asked for it.
@@ -39,7 +39,7 @@ type LookupResult = Result<Option<ServedManifest>, Failure>;
 pub(super) fn tag_query(request: &RegistryRequest<'_>) -> Option<TagQuery> {
     let client_request = request.client_request;
     if !request.path.is_manifest()
-        || !request.has_no_query()
+        || !request.has_no_query_string()
         || !client_request.is_read()
         || client_request.configured_bypass.is_some()
     {
@@ -92,7 +92,7 @@ async fn find_in_order(
         if needs_get_grant {
             return Some(
                 authorizer
-                    .grant_for_get(repository, upstream_request, digest)?
+                    .cached_grant_from_get(repository, upstream_request, digest)?
                     .requested_at,
             );
         }
@@ -203,7 +203,7 @@ async fn find_by_digest(
     let Some((length, headers)) = grant else {
         return Ok(None);
     };
-    let Some(resolved_tag) = manifest::servable_manifest(digest, length, &headers) else {
+    let Some(resolved_tag) = manifest::describe_if_swarm_can_serve(digest, length, &headers) else {
         return Ok(None);
     };
     Ok(manifest::from_swarm(request, upstream_request, resolved_tag, headers).await?)
@@ -235,7 +235,7 @@ async fn find_by_tag(
         let lookup_started_at = Instant::now();
         if let Some(resolved) = tags.query_home(query).await {
             request.services.metrics.cached_tag_lookups.inc();
-            return JoinOutcome::Shared(Ok((resolved, lookup_started_at)));
+            return FlightResult::Shared(Ok((resolved, lookup_started_at)));
         }
         let requested_at = Instant::now();
         let result = manifest::from_registry(request, &method, Some(query)).await;
@@ -246,26 +246,26 @@ async fn find_by_tag(
         });
         let outcome = match result {
             Ok(Some(resolved_tag)) => {
-                return JoinOutcome::Shared(Ok(((resolved_tag, requested_at), lookup_started_at)));
+                return FlightResult::Shared(Ok(((resolved_tag, requested_at), lookup_started_at)));
             }
             // Only a failure to connect is shared. Any other failure may be due to one client's
             // credentials.
             Err(Failure::NoUsableResponse(error)) if matches!(*error, UpstreamError::Dial(_)) => {
-                JoinOutcome::Shared(Err(error))
+                FlightResult::Shared(Err(error))
             }
-            Err(failure @ Failure::NoUsableResponse(_)) => JoinOutcome::Private(Some(failure)),
-            Err(failure) if needs_get_grant => JoinOutcome::Private(Some(failure)),
+            Err(failure @ Failure::NoUsableResponse(_)) => FlightResult::Private(Some(failure)),
+            Err(failure) if needs_get_grant => FlightResult::Private(Some(failure)),
             // The body of a 429 tells the user which quota is used up. The response to a HEAD has
             // no body, so the client's own GET is sent.
             Err(failure) if failure.is_rate_limit() && method != client_method => {
-                JoinOutcome::Private(None)
+                FlightResult::Private(None)
             }
             // The failure of the HEAD also answers the client's request. A challenge (401) needs no
             // body, and a failing registry should not be asked again.
-            Err(failure) if would_fail_client_too(&failure) => {
-                JoinOutcome::Private(Some(adapt_head_failure_to_method(failure, client_method)))
-            }
-            _ => JoinOutcome::Private(None),
+            Err(failure) if would_fail_client_too(&failure) => FlightResult::Private(Some(
+                fix_head_failure_content_length(failure, client_method),
+            )),
+            _ => FlightResult::Private(None),
         };
         // Reporting `None`, a failure, releases the members that wait at the tag's home for this
         // node's result.
@@ -275,9 +275,9 @@ async fn find_by_tag(
     let key = (query.tag, query.accept_hash);
     let ((resolved_tag, requested_at), lookup_started_at) =
         match tags.in_flight.run_or_join(key, resolve).await {
-            JoinOutcome::Shared(resolved) => resolved?,
-            JoinOutcome::Private(Some(failure)) => return Err(failure),
-            JoinOutcome::Private(None) => return Ok(fetched),
+            FlightResult::Shared(resolved) => resolved?,
+            FlightResult::Private(Some(failure)) => return Err(failure),
+            FlightResult::Private(None) => return Ok(fetched),
         };
     if fetched.is_none() {
         fetched = serve_resolved(request, resolved_tag, needs_get_grant).await?;
@@ -311,7 +311,7 @@ async fn serve_resolved(
     let Some((_, headers)) = grant.filter(|(granted_length, _)| *granted_length == length) else {
         return Ok(None);
     };
-    match manifest::servable_manifest(digest, length, &headers) {
+    match manifest::describe_if_swarm_can_serve(digest, length, &headers) {
         Some(resolved_tag) if request.client_request.is_get() => {
             Ok(manifest::from_swarm(request, &upstream_request, resolved_tag, headers).await?)
         }
@@ -344,10 +344,10 @@ async fn get_by_digest(
                     .is_some_and(|received| received.digest == digest) =>
             {
                 fetched = Some(served);
-                JoinOutcome::Shared(())
+                FlightResult::Shared(())
             }
-            Err(failure) if would_fail_client_too(&failure) => JoinOutcome::Private(Some(failure)),
-            _ => JoinOutcome::Private(None),
+            Err(failure) if would_fail_client_too(&failure) => FlightResult::Private(Some(failure)),
+            _ => FlightResult::Private(None),
         }
     };
     let in_flight = &request.state.manifest_gets;
@@ -355,9 +355,9 @@ async fn get_by_digest(
         .run_or_join(upstream_request.url_and_credentials_hash(), fetch)
         .await
     {
-        JoinOutcome::Shared(()) => fetched.map(|served| Ok(Some(served))),
-        JoinOutcome::Private(Some(failure)) => Some(Err(failure)),
-        JoinOutcome::Private(None) => Some(Ok(None)),
+        FlightResult::Shared(()) => fetched.map(|served| Ok(Some(served))),
+        FlightResult::Private(Some(failure)) => Some(Err(failure)),
+        FlightResult::Private(None) => Some(Ok(None)),
     }
 }
 
@@ -372,7 +372,7 @@ async fn authorize(
     let authorizer = &request.services.authorizer;
     let repository = &request.repository;
     let grant = if needs_get_grant {
-        let grant = authorizer.grant_for_get(repository, upstream_request, digest);
+        let grant = authorizer.cached_grant_from_get(repository, upstream_request, digest);
         grant.map(|grant| (grant.length, grant.headers))
     } else {
         let item = RepositoryItem::manifest(digest);

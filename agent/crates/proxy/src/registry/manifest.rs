@@ -28,7 +28,7 @@ use super::request::{RegistryRequest, tag_subjects};
 use super::tags::TagQuery;
 use crate::adapter::Adapter as _;
 use crate::authorize::CONTENT_DIGEST_HEADER;
-use crate::authorize::headers::{described_manifest, known_manifest_type, named_digest};
+use crate::authorize::headers::{described_manifest, docker_content_digest, known_manifest_type};
 use crate::body;
 use crate::open::open_ranges;
 use crate::outcome::{Failure, Refusal, Reply, ServedFrom};
@@ -77,7 +77,7 @@ pub(super) async fn from_registry(
                 .map(|manifest| manifest.digest)
         });
         let is_ok = served.reply.response.status() == StatusCode::OK;
-        let response_digest = named_digest(served.reply.response.headers());
+        let response_digest = docker_content_digest(served.reply.response.headers());
         if is_ok && response_digest.is_some_and(|digest| !known_digests.contains(&Some(digest))) {
             request.forget_tag(tag).await;
         }
@@ -193,9 +193,12 @@ pub(super) async fn fetch(
 /// match the digest in the headers, if they have one.
 fn identify_manifest(method: &Method, headers: &HeaderMap, bytes: &[u8]) -> Option<ResolvedTag> {
     let (digest, length) = if method == Method::HEAD {
-        (named_digest(headers)?, content_length(headers).ok()??)
+        (
+            docker_content_digest(headers)?,
+            content_length(headers).ok()??,
+        )
     } else if headers.contains_key(CONTENT_DIGEST_HEADER) {
-        let digest = named_digest(headers)?;
+        let digest = docker_content_digest(headers)?;
         let mut hasher = BlobHasher::new(&digest);
         hasher.update(bytes);
         if !hasher.matches_or_has_no_digest(&digest) {
@@ -205,7 +208,7 @@ fn identify_manifest(method: &Method, headers: &HeaderMap, bytes: &[u8]) -> Opti
     } else {
         (sha256(bytes), bytes.len() as u64)
     };
-    servable_manifest(digest, length, headers).filter(|_| length > 0)
+    describe_if_swarm_can_serve(digest, length, headers).filter(|_| length > 0)
 }
 
 /// Notifies the swarm that the client has this manifest, and may request its layers soon.
@@ -231,14 +234,14 @@ fn prepare_layers(
         && let Ok(manifest) = Manifest::parse(bytes)
     {
         blobs
-            .names()
-            .record_entries(digest, manifest.listed_digests());
+            .image_names()
+            .record_listed_digests(digest, manifest.listed_digests());
     }
 }
 
 /// Returns the digest, length and type of the manifest that `headers` describe, if the swarm can
 /// serve it: it must be small, and of a known type.
-pub(super) fn servable_manifest(
+pub(super) fn describe_if_swarm_can_serve(
     digest: Digest,
     length: u64,
     headers: &HeaderMap,
@@ -322,7 +325,7 @@ pub(super) async fn from_swarm(
     };
     let repository = &request.repository;
     let manifest_type = media_type(resolved_tag.media_type);
-    let manifest = services.authorizer.record_cached_manifest(
+    let manifest = services.authorizer.record_cached_manifest_blob_grants(
         repository,
         upstream_request,
         digest,

@@ -82,7 +82,7 @@ pub(super) async fn is_back_end_down(request: &RegistryRequest<'_>) -> bool {
     // An attempt at the client's request must have ended in an error. Mere silence does not show
     // that the registry has lost its storage, and after a silence the client has no time left to
     // wait for the requests below.
-    if !request.has_no_query()
+    if !request.has_no_query_string()
         || request.client_request.is_rate_limited()
         || !request
             .client_request
@@ -123,7 +123,7 @@ pub(super) fn record_why_stale_was_denied(request: &RegistryRequest<'_>) {
     let services = request.services;
     let requested_item = request
         .client_request
-        .requested_item(services.blobs.names());
+        .requested_item(services.blobs.image_names());
     tracing::info!(
         image = requested_item.name,
         "a client is not served: {detail}"
@@ -347,7 +347,7 @@ async fn stale_manifest<'a>(
     let recorded = fact.manifest()?;
     let upstream_request = request.request_for(RepositoryItem::manifest(digest))?;
     let headers = default_manifest_headers(&digest, recorded.media_type);
-    let servable = manifest::servable_manifest(digest, recorded.length, &headers)?;
+    let servable = manifest::describe_if_swarm_can_serve(digest, recorded.length, &headers)?;
     // The fact may come from a HEAD, so under a rate limit it is possible that no node has the
     // manifest's bytes. The client must then get the 429, without waiting for retries.
     if request.client_request.is_rate_limited() && !manifest::is_in_cluster(request, servable).await
@@ -404,7 +404,8 @@ async fn tag_fact_behind_pull_through_cache(
     }
     let scope = Scope {
         server: client_request.named_server.to_string(),
-        repository: RegistryPath::parse(client_request.requested_url.path())?.prefixed_repository(),
+        repository: RegistryPath::parse(client_request.requested_url.path())?
+            .repository_with_path_prefix(),
     };
     let [fact] = request
         .fetch_facts(&scope, [Subject::Tag(tag.to_owned())])

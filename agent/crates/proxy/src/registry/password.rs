@@ -82,7 +82,11 @@ pub(super) async fn revoke_if_wrong(
     let authorizer = &services.authorizer;
     // The password may have been accepted under another scheme or host of the same registry.
     let aliases = registry.aliases(&services.upstream);
-    let was_accepted_at = |alias| authorizer.outage_grants.was_last_granted(alias, identity);
+    let was_accepted_at = |alias| {
+        authorizer
+            .outage_grants
+            .was_last_response_a_grant(alias, identity)
+    };
     let was_valid = test.is_some()
         && join_all(aliases.iter().map(was_accepted_at))
             .await
@@ -201,7 +205,7 @@ async fn with_accepted_password(request: &RegistryRequest<'_>) -> Option<Upstrea
     };
     if request
         .outage_grants()
-        .was_last_granted(&registry, principal.identity)
+        .was_last_response_a_grant(&registry, principal.identity)
         .await
     {
         return Some(with_password);
@@ -246,7 +250,7 @@ async fn run_test(
     {
         return None;
     }
-    // `send_to_realm` also sends the tests that go to the registry's own `/v2/`.
+    // `send_without_signing_in` also sends the tests that go to the registry's own `/v2/`.
     let status_with = async |headers: HeaderMap| loop {
         let mut request = Request::new(Bytes::new());
         *request.uri_mut() = test.url.clone();
@@ -255,7 +259,10 @@ async fn run_test(
             certificate: upstream.client_certificate_for(&registry_url),
             ..Auth::default()
         });
-        match upstream.send_to_realm(&registry_url, request).await {
+        match upstream
+            .send_without_signing_in(&registry_url, request)
+            .await
+        {
             Ok(response) if !error_class_of(&response).is_some_and(ErrorClass::is_outage) => {
                 return response.status();
             }

@@ -35,7 +35,7 @@ use darter_exchange::pull::{BlobRequest, PullError};
 use darter_facts::fact::{Fact, Scope, Subject};
 use darter_facts::possession::{proof_value, readable_tasks, repository_task};
 use darter_images::manifest::{ImageManifest, media_type};
-use darter_images::{ImageContent, Images, OtherCopy, index_entries};
+use darter_images::{ContentDescriptor, Images, OtherCopy, index_entries};
 use darter_swarm::tags::ResolvedTag;
 use darter_tracker::{Digest, TaskId};
 use darter_upstream::{Upstream, UpstreamRequest, content_range};
@@ -114,7 +114,7 @@ pub(super) fn prove_skipped_layers(request: &RegistryRequest<'_>, manifest: Reso
         repository: request.repository.clone(),
         credentialed_request: with_only_credentials(client_request.upstream_request.clone()),
     };
-    request.state.possession_checks.spawn(async move {
+    request.state.possession_provers.spawn(async move {
         sleep(START_DELAY).await;
         prover.prove_image(manifest.into()).await;
     });
@@ -163,7 +163,7 @@ struct Prover {
 impl Prover {
     /// Gets the missing proofs for the blobs of a manifest. For an index, it does so for each
     /// platform whose manifest this node has.
-    async fn prove_image(&self, root: ImageContent) {
+    async fn prove_image(&self, root: ContentDescriptor) {
         if !root.manifest_type.is_some_and(|kind| kind.is_index()) {
             return self.prove_manifest_blobs(root).await;
         }
@@ -175,7 +175,7 @@ impl Prover {
 
     /// Gets the missing proofs for the blobs of one platform's manifest. For a trusted registry, it
     /// downloads the skipped blobs instead.
-    async fn prove_manifest_blobs(&self, manifest: ImageContent) {
+    async fn prove_manifest_blobs(&self, manifest: ContentDescriptor) {
         let Some((kind, bytes)) = manifest
             .manifest_type
             .zip(self.read_manifest(manifest).await)
@@ -190,7 +190,7 @@ impl Prover {
             return;
         }
         // This parses the manifest, and extends the client's grant for it to the listed blobs.
-        let listed = self.authorizer.record_cached_manifest(
+        let listed = self.authorizer.record_cached_manifest_blob_grants(
             &self.repository,
             &self.credentialed_request,
             manifest.digest,
@@ -198,7 +198,7 @@ impl Prover {
             &bytes,
         );
         let mut pending = Vec::new();
-        for blob in listed.blobs.into_iter().map(ImageContent::from) {
+        for blob in listed.blobs.into_iter().map(ContentDescriptor::from) {
             if self.needs_proof(blob).await
                 && self
                     .attempted
@@ -226,7 +226,7 @@ impl Prover {
     }
 
     /// Downloads a blob of a trusted registry, if this node has it only from an untrusted one.
-    async fn download_if_skipped(&self, blob: ImageContent) {
+    async fn download_if_skipped(&self, blob: ContentDescriptor) {
         let copies = self.images.blob_copies();
         if copies.has_any_piece(blob.digest_only_task()) || !self.is_only_in_other_task(blob).await
         {
@@ -249,7 +249,7 @@ impl Prover {
     }
 
     /// Returns whether this node has `content`, but not in the repository's own task.
-    async fn is_only_in_other_task(&self, content: ImageContent) -> bool {
+    async fn is_only_in_other_task(&self, content: ContentDescriptor) -> bool {
         let other_copies = self
             .images
             .blob_copies()
@@ -267,7 +267,7 @@ impl Prover {
 
     /// Returns the repository's own task for some content. An untrusted registry has none for a
     /// SHA-512 digest.
-    fn own_task(&self, content: ImageContent) -> Option<TaskId> {
+    fn own_task(&self, content: ContentDescriptor) -> Option<TaskId> {
         if self.is_registry_trusted {
             return Some(content.digest_only_task());
         }
@@ -275,7 +275,11 @@ impl Prover {
     }
 
     /// Tries to get the proofs for these blobs, and returns those that are worth another attempt.
-    async fn attempt(&self, blobs: Vec<ImageContent>, is_first_attempt: bool) -> Vec<ImageContent> {
+    async fn attempt(
+        &self,
+        blobs: Vec<ContentDescriptor>,
+        is_first_attempt: bool,
+    ) -> Vec<ContentDescriptor> {
         let subjects = blobs.iter().map(|blob| Subject::possession(blob.digest));
         let subjects = subjects.collect();
         self.images.facts().fetch(&self.scope, subjects).await;
@@ -298,7 +302,7 @@ impl Prover {
 
     /// Returns whether a blob may have a copy from elsewhere that the repository's clients could
     /// not read in an outage.
-    async fn needs_proof(&self, blob: ImageContent) -> bool {
+    async fn needs_proof(&self, blob: ContentDescriptor) -> bool {
         let copies = self.images.blob_copies();
         let own_task = repository_task(&self.scope, blob.digest);
         if own_task.is_none_or(|task| copies.is_complete(task, blob.length)) {
@@ -321,7 +325,7 @@ impl Prover {
     }
 
     /// Makes one attempt for one blob, unless another node has just begun one.
-    async fn attempt_one(&self, blob: ImageContent) -> Attempt {
+    async fn attempt_one(&self, blob: ContentDescriptor) -> Attempt {
         let copies = self
             .images
             .blob_copies()
@@ -353,7 +357,7 @@ impl Prover {
     /// the repository. The agent never reads the manifest from a copy. If it did, a registry that
     /// knows only the manifest's digest would learn the layers' digests from the agent's requests
     /// for them.
-    async fn read_manifest(&self, manifest: ImageContent) -> Option<Vec<u8>> {
+    async fn read_manifest(&self, manifest: ContentDescriptor) -> Option<Vec<u8>> {
         let copies = self.images.blob_copies();
         let task = self.own_task(manifest)?;
         if let Some(bytes) = copies.read_manifest(task, manifest.length).await {
@@ -368,7 +372,7 @@ impl Prover {
     }
 
     /// Checks that the repository has one blob, by samples or by a download, and records the proof.
-    async fn prove(&self, blob: ImageContent, copies: &[OtherCopy]) -> Attempt {
+    async fn prove(&self, blob: ContentDescriptor, copies: &[OtherCopy]) -> Attempt {
         // Without a copy, nothing shows that a runtime has the layer. The client may only have
         // looked at the manifest, or may read the layer in ranges later.
         let Some(copy) = self.first_available_copy(blob, copies).await else {
@@ -403,7 +407,7 @@ impl Prover {
     /// fetched to this node, and counts only if its digest matches.
     async fn first_available_copy(
         &self,
-        blob: ImageContent,
+        blob: ContentDescriptor,
         copies: &[OtherCopy],
     ) -> Option<OtherCopy> {
         let blob_copies = self.images.blob_copies();
@@ -433,7 +437,7 @@ impl Prover {
 
     /// Returns a request for `content` with the client's credentials, if the registry allows the
     /// client to read it and reports the expected length.
-    async fn authorized_request(&self, content: ImageContent) -> Option<UpstreamRequest> {
+    async fn authorized_request(&self, content: ContentDescriptor) -> Option<UpstreamRequest> {
         let digest = content.digest;
         // Only a manifest has a `manifest_type`.
         let (resource, item) = match content.manifest_type {
@@ -459,7 +463,7 @@ impl Prover {
 
     async fn compare_samples(
         &self,
-        blob: ImageContent,
+        blob: ContentDescriptor,
         copy: TaskId,
         request: &UpstreamRequest,
     ) -> Comparison {
@@ -477,7 +481,7 @@ impl Prover {
     /// Returns `None` if the registry or the copy does not deliver the range.
     async fn compare_range(
         &self,
-        blob: ImageContent,
+        blob: ContentDescriptor,
         copy: TaskId,
         request: &UpstreamRequest,
         range: Range<u64>,
@@ -487,7 +491,7 @@ impl Prover {
         // is cached, and otherwise to the registry.
         let followed = self
             .upstream
-            .get_ranges_from_cached_target(request, &ranges);
+            .get_ranges_via_cached_redirect(request, &ranges);
         let response = followed.await.ok()?.response;
         let served_range = content_range(response.headers());
         match response.status() {
@@ -517,7 +521,7 @@ impl Prover {
     /// Pulls some content into the repository's own task. It succeeds only if the digest matches.
     async fn download(
         &self,
-        content: ImageContent,
+        content: ContentDescriptor,
         request: UpstreamRequest,
     ) -> Result<(), PullError> {
         let task = self.own_task(content).ok_or(PullError::Refused)?;
@@ -540,14 +544,14 @@ impl Prover {
     }
 
     /// Returns this node's fact about the proof for a blob. It has no value if no proof is known.
-    fn proof_fact(&self, blob: ImageContent) -> Fact {
+    fn proof_fact(&self, blob: ContentDescriptor) -> Fact {
         let subject = Subject::possession(blob.digest);
         self.images.facts().get(&self.scope, &subject)
     }
 
     /// Records that the repository has proved that it has a blob. Its clients may then read
     /// `same_registry_copy` in an outage.
-    fn record_proof(&self, blob: ImageContent, same_registry_copy: Option<TaskId>) {
+    fn record_proof(&self, blob: ContentDescriptor, same_registry_copy: Option<TaskId>) {
         let subject = Subject::possession(blob.digest);
         let value = proof_value(blob.digest, &self.proof_fact(blob), same_registry_copy);
         let facts = self.images.facts();

@@ -53,7 +53,7 @@ const MISSING_BLOB_DOWNLOADS_MAX: usize = 16;
 const ACCESS_CHECKS_MAX: usize = 64;
 
 /// The number of checks that run at one time in each of `identity_checks_after_pull`,
-/// `identity_checks_after_refusal` and `possession_checks` of `RegistryState`. A node that starts
+/// `identity_checks_after_refusal` and `possession_provers` of `RegistryState`. A node that starts
 /// may pull a hundred images, with three requests for manifests each. A further manifest is skipped
 /// until its next pull.
 const MANIFEST_CHECKS_MAX: usize = 512;
@@ -100,7 +100,7 @@ pub(crate) struct RegistryState {
     pub(super) identity_checks_after_refusal: BackgroundTasks,
     /// The tokio tasks of `possession`. Each asks a repository of an untrusted registry to prove
     /// that it has the layers that a client has skipped.
-    pub(super) possession_checks: BackgroundTasks,
+    pub(super) possession_provers: BackgroundTasks,
     /// The blobs for which a proof of possession is being requested, or has recently been settled:
     /// the repository has given the proof, or has served wrong bytes.
     pub(super) attempted_proofs: Arc<Expiring<(Repository, Digest)>>,
@@ -137,7 +137,7 @@ impl RegistryState {
                 REFUSED_IDENTITY_CHECK_INTERVAL,
             ),
             identity_checks_after_refusal: BackgroundTasks::new(MANIFEST_CHECKS_MAX),
-            possession_checks: BackgroundTasks::new(MANIFEST_CHECKS_MAX),
+            possession_provers: BackgroundTasks::new(MANIFEST_CHECKS_MAX),
             attempted_proofs: Arc::new(Expiring::new(RECENT_CHECKS_MAX, RECENT_CHECKS_TTL)),
             quotas: Quotas::new(),
             manifest_gets: SingleFlight::default(),
@@ -253,7 +253,7 @@ impl<'a> RegistryRequest<'a> {
 
     /// Returns whether the URL has no query. A query may contain credentials, or change the
     /// response.
-    pub(super) fn has_no_query(&self) -> bool {
+    pub(super) fn has_no_query_string(&self) -> bool {
         self.client_request.url().query().is_none()
     }
 
@@ -279,7 +279,7 @@ impl<'a> RegistryRequest<'a> {
     pub(super) fn trusted_image_name(&self) -> Option<ImageName> {
         let is_trusted = self.client_request.is_upstream_trusted
             && self.client_request.configured_bypass.is_none()
-            && self.has_no_query();
+            && self.has_no_query_string();
         if !is_trusted {
             return None;
         }
@@ -355,11 +355,11 @@ impl<'a> RegistryRequest<'a> {
         );
         Content {
             kind: ContentKind::Blob {
-                client: self.has_no_query().then(|| self.prefetch_identity()),
+                client: self.has_no_query_string().then(|| self.prefetch_identity()),
                 // Whether the registry has confirmed that this client gets the blob. If it has not,
                 // bytes that do not match the digest may be the registry's sign-in page, and not a
                 // damaged blob.
-                is_confirmed: self.has_no_query() && granted_at.is_some(),
+                is_confirmed: self.has_no_query_string() && granted_at.is_some(),
             },
             upstream_request: client_request.upstream_request.clone(),
             // The intent is what the client's headers say about its purpose, such as `no-cache`.
@@ -441,7 +441,7 @@ impl<'a> RegistryRequest<'a> {
         }
     }
 
-    pub(super) fn was_served_stale(&self, digest: Digest) -> bool {
+    pub(super) fn was_served_for_stale_tag(&self, digest: Digest) -> bool {
         self.state
             .served_stale
             .contains(&(self.repository.clone(), digest))
@@ -464,7 +464,7 @@ impl<'a> RegistryRequest<'a> {
     /// Records the image name under which the client has requested the manifest `digest`. A name
     /// with a tag is always recorded, and one with a digest only if the manifest has no name yet.
     pub(super) fn record_image_name(&self, digest: Digest) {
-        let names = self.services.blobs.names();
+        let names = self.services.blobs.image_names();
         // For a tag, this is `repository:tag`. For a manifest that has no name yet, it is only the
         // repository.
         let name = self.client_request.requested_item(names).name;

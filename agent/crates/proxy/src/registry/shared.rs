@@ -14,7 +14,7 @@ use darter_common::quirks::{Quirk, Quirks};
 use darter_common::readable::error_chain;
 use darter_exchange::pull::BlobStream;
 use darter_images::manifest::MANIFEST_TYPES;
-use darter_images::{ImageContent, ImageName, Images};
+use darter_images::{ContentDescriptor, ImageName, Images};
 use darter_tracker::TaskId;
 use darter_upstream::UpstreamRequest;
 use darter_upstream::token;
@@ -142,7 +142,7 @@ fn shared_image_name<'a>(request: &RegistryRequest<'a>) -> Option<(&'a Images, I
 async fn serve(
     request: &RegistryRequest<'_>,
     images: &Images,
-    content: Option<ImageContent>,
+    content: Option<ContentDescriptor>,
 ) -> Result<Option<Reply>, Refusal> {
     let Some(content) = content else {
         return Ok(None);

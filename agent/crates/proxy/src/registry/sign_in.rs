@@ -27,7 +27,7 @@ use http::{HeaderMap, HeaderValue, Response, StatusCode, Uri};
 use regex::Regex;
 use tokio::time::{Instant, timeout};
 
-use super::challenges::is_before_sign_in;
+use super::challenges::is_read_before_sign_in;
 use super::request::RegistryRequest;
 use crate::adapter::Adapter as _;
 use crate::authorize::headers::API_VERSION_HEADER;
@@ -179,42 +179,46 @@ async fn probe_realm(request: &RegistryRequest<'_>, realm: Server, url: Uri) -> 
     let started_at = Instant::now();
     let key = (client_request.contacted_server.clone(), realm.clone());
     let probe_target = ProbeTarget::token_service(&client_request.contacted_server, url);
-    let (is_down, ttl) =
-        match timeout(REALM_PROBE_TIMEOUT, monitor.prober.probe_raw(&probe_target)).await {
-            Ok(Ok(response)) if is_unusable_for_agent(&response) => (false, SILENT_OR_UNUSABLE_TTL),
-            Ok(Ok(response)) if may_be_from_proxy(&realm, &response) => (true, PROMPT_FAILURE_TTL),
-            Ok(Ok(response)) => {
-                let through_agent = true;
-                challenges.record_tokens_through_agent(key, through_agent, REACHABLE_TTL);
-                let server_scope = request.repository.fact_scope().server_scope();
-                // With a realm as its text, this subject says that an agent has reached the realm.
-                let subject = Subject::RealmOrBaselineOrManifestGet(realm.to_string());
-                let facts = &request.outage_grants().facts;
-                facts.record(&server_scope, subject, FactValue::Yes, WallTime::now());
-                // If the registry's challenges name this token service, the response can be the
-                // baseline for later probes of that service.
-                if challenges
-                    .token_service(&client_request.contacted_server)
-                    .as_ref()
-                    == Some(&probe_target)
-                {
-                    monitor.record_baseline_if_due(&probe_target, &response);
-                }
-                // To recognise an outage, the agent needs a baseline of the registry's root too
-                // (see `outage::probe`). That probe is sent now, while the client still waits for
-                // its challenge. Later, the probe would occupy the connection to the registry just
-                // when the client's pull needs it.
-                if let Some(route_info) = request.route_info() {
-                    let root_probe_timeout = started_at.elapsed() + ROOT_PROBE_MARGIN;
-                    let registry_root = &route_info.upstream;
-                    let root_probe = monitor.refresh_baseline(registry_root);
-                    let _ = timeout(root_probe_timeout, root_probe).await;
-                }
-                return Some(true);
+    let (is_down, ttl) = match timeout(
+        REALM_PROBE_TIMEOUT,
+        monitor.prober.probe_without_judging(&probe_target),
+    )
+    .await
+    {
+        Ok(Ok(response)) if is_unusable_for_agent(&response) => (false, SILENT_OR_UNUSABLE_TTL),
+        Ok(Ok(response)) if may_be_from_proxy(&realm, &response) => (true, PROMPT_FAILURE_TTL),
+        Ok(Ok(response)) => {
+            let through_agent = true;
+            challenges.record_tokens_through_agent(key, through_agent, REACHABLE_TTL);
+            let server_scope = request.repository.fact_scope().server_scope();
+            // With a realm as its text, this subject says that an agent has reached the realm.
+            let subject = Subject::RealmOrBaselineOrManifestGet(realm.to_string());
+            let facts = &request.outage_grants().facts;
+            facts.record(&server_scope, subject, FactValue::Yes, WallTime::now());
+            // If the registry's challenges name this token service, the response can be the
+            // baseline for later probes of that service.
+            if challenges
+                .token_service(&client_request.contacted_server)
+                .as_ref()
+                == Some(&probe_target)
+            {
+                monitor.record_baseline_if_due(&probe_target, &response);
             }
-            Ok(Err(error)) => (error.is_outage(), PROMPT_FAILURE_TTL),
-            Err(_) => (true, SILENT_OR_UNUSABLE_TTL),
-        };
+            // To recognise an outage, the agent needs a baseline of the registry's root too
+            // (see `outage::probe`). That probe is sent now, while the client still waits for
+            // its challenge. Later, the probe would occupy the connection to the registry just
+            // when the client's pull needs it.
+            if let Some(route_info) = request.route_info() {
+                let root_probe_timeout = started_at.elapsed() + ROOT_PROBE_MARGIN;
+                let registry_root = &route_info.upstream;
+                let root_probe = monitor.refresh_baseline(registry_root);
+                let _ = timeout(root_probe_timeout, root_probe).await;
+            }
+            return Some(true);
+        }
+        Ok(Err(error)) => (error.is_outage_or_rate_limit(), PROMPT_FAILURE_TTL),
+        Err(_) => (true, SILENT_OR_UNUSABLE_TTL),
+    };
     let through_agent = is_down && has_any_agent_reached(request, &realm).await;
     if !through_agent {
         tracing::debug!(%realm, "a token service is out of reach, so clients go there directly");
@@ -317,7 +321,7 @@ async fn challenges_for_root(
     policy: WhenRegistryDown,
 ) -> Option<Vec<HeaderValue>> {
     let client_request = request.client_request;
-    if policy == WhenRegistryDown::Deny || !is_before_sign_in(client_request, request.path) {
+    if policy == WhenRegistryDown::Deny || !is_read_before_sign_in(client_request, request.path) {
         return None;
     }
     let challenges = match request
@@ -370,7 +374,7 @@ async fn has_other_accepted_credentials(request: &RegistryRequest<'_>) -> bool {
     !identity.is_anonymous()
         && request
             .outage_grants()
-            .was_last_granted(&registry, identity)
+            .was_last_response_a_grant(&registry, identity)
             .await
 }
 
@@ -384,7 +388,7 @@ async fn challenges_for_repository(
     let outage_grants = request.outage_grants();
     // Only the policy `seen`, which serves credentials that the registry has accepted before, lets
     // credentials decide whether a client is served.
-    if policy != WhenRegistryDown::Seen || !is_before_sign_in(client_request, request.path) {
+    if policy != WhenRegistryDown::Seen || !is_read_before_sign_in(client_request, request.path) {
         return None;
     }
     let schemes = [SignInScheme::Bearer, SignInScheme::Basic];

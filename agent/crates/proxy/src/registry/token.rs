@@ -220,7 +220,7 @@ impl TokenRequest<'_> {
         let response = self
             .services
             .upstream
-            .send_to_realm(client_request.url(), request)
+            .send_without_signing_in(client_request.url(), request)
             .await;
         if let (Ok(realm), Err(UpstreamError::Dial(_))) = (Server::from_url(realm), &response) {
             // The agent cannot connect to the registry's token service, so clients may have to go
@@ -446,7 +446,7 @@ impl TokenRequest<'_> {
                 // and to get that name in the form that `Repository::name` has.
                 let path = RegistryPath::parse(&format!("{path}/manifests/x"));
                 if let Some(path) = path.filter(RegistryPath::is_manifest) {
-                    repositories.push(path.prefixed_repository() + suffix);
+                    repositories.push(path.repository_with_path_prefix() + suffix);
                 }
             }
         }

@@ -39,7 +39,7 @@ use super::password::{self, PasswordTest, PasswordTestReason};
 use super::request::RegistryRequest;
 use super::tags::TagQuery;
 use crate::adapter::Adapter as _;
-use crate::authorize::headers::named_digest;
+use crate::authorize::headers::docker_content_digest;
 use crate::authorize::{AccessResult, IdentityProof, OutageIdentity, RepositoryItem, check_file};
 use crate::outcome::Failure;
 
@@ -82,7 +82,10 @@ impl Denial {
     /// Classifies the failure of a read. Returns `None` if it says nothing about grants or content.
     pub(super) fn classify(request: &RegistryRequest<'_>, failure: &Failure) -> Option<Self> {
         let client_request = request.client_request;
-        if !client_request.is_read() || !request.path.is_content() || !request.has_no_query() {
+        if !client_request.is_read()
+            || !request.path.is_blob_or_manifest()
+            || !request.has_no_query_string()
+        {
             return None;
         }
         let principal = request.principal();
@@ -142,7 +145,8 @@ pub(super) async fn forget_denied_grant_or_item(request: &RegistryRequest<'_>, d
         && response_head.status.is_success()
     {
         has_access = Some(true);
-        refused_digest = named_digest(&response_head.headers).filter(|_| request.tag().is_some());
+        refused_digest =
+            docker_content_digest(&response_head.headers).filter(|_| request.tag().is_some());
     }
     let grants = request.outage_grants();
     let had_access =
@@ -414,7 +418,7 @@ async fn retest(request: &RegistryRequest<'_>, refused_digest: Option<Digest>) -
         return Retest::Inconclusive;
     }
     let mut manifests = known_facts.iter().filter_map(Fact::manifest);
-    match named_digest(&response_head.headers) {
+    match docker_content_digest(&response_head.headers) {
         Some(digest) if manifests.all(|manifest| manifest.digest != digest) => Retest::Moved,
         _ => Retest::Served,
     }

@@ -422,11 +422,11 @@ impl BlobProvider for TestBlobs {
         task
     }
 
-    async fn note(self: Arc<Self>, _: TaskId, _: Option<Vec<u8>>) -> Note {
+    async fn read_or_write_note(self: Arc<Self>, _: TaskId, _: Option<Vec<u8>>) -> Note {
         Note::default()
     }
 
-    fn names(&self) -> &TaskNames {
+    fn image_names(&self) -> &TaskNames {
         &self.names
     }
 }

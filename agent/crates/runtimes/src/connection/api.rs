@@ -44,9 +44,9 @@ const READY_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The error of a runtime that runs without the CRI.
 #[derive(Debug)]
-pub(super) struct CriOff;
+pub(super) struct CriDisabled;
 
-impl fmt::Display for CriOff {
+impl fmt::Display for CriDisabled {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("its interface for Kubernetes (CRI) is off")
     }
@@ -84,7 +84,7 @@ impl RuntimeApi {
             }
             Runtime::Crio => Some(locate(crio::SOCKET)),
             // podman is run only if this process's `/` is the host's.
-            Runtime::Podman if setup.root.is_host() => find_program("podman"),
+            Runtime::Podman if setup.root.is_own_root() => find_program("podman"),
             Runtime::Podman => None,
         };
         Self {
@@ -115,7 +115,7 @@ impl RuntimeApi {
                 match error.kind() {
                     // A runtime that is still starting fails with this kind of error.
                     ErrorKind::Other => sleep(READY_POLL_INTERVAL).await,
-                    ErrorKind::Unsupported => bail!(CriOff),
+                    ErrorKind::Unsupported => bail!(CriDisabled),
                     _ => return Err(error.into()),
                 }
             }

@@ -135,7 +135,7 @@ impl Observer {
         for host in &setup.registries {
             if setup.uses_agent_as_proxy() && requested_registries.contains(&host.image_name_host())
             {
-                clients.extend(probe::client_like_runtime(setup, host));
+                clients.extend(probe::client_connecting_like_runtime(setup, host));
             }
         }
         for client in &clients {

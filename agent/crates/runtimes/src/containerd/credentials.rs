@@ -24,7 +24,7 @@ const AUTHORIZATION_HEADER: &str = "Authorization";
 
 /// The credentials in containerd's configuration, and the key to seal them for the agent.
 #[derive(Default)]
-pub(super) struct NodeCredentials {
+pub(super) struct ContainerdCredentials {
     /// The Basic `Authorization` for each host, in the order of containerd's configuration files.
     /// If a host appears twice, the later entry takes precedence.
     credentials: Vec<(HostPort, HeaderValue)>,
@@ -32,13 +32,13 @@ pub(super) struct NodeCredentials {
     sealer: Option<PasswordSealer>,
 }
 
-impl std::fmt::Debug for NodeCredentials {
+impl std::fmt::Debug for ContainerdCredentials {
     fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         formatter.debug_list().entries(self.hosts()).finish()
     }
 }
 
-impl NodeCredentials {
+impl ContainerdCredentials {
     /// Collects the credentials that containerd would use.
     pub(super) fn from_settings(
         settings: &ContainerdSettings,

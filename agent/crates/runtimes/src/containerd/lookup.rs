@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, bail};
 
-use super::credentials::NodeCredentials;
+use super::credentials::ContainerdCredentials;
 use super::settings::{ContainerdSettings, MAIN_CONFIG_FILE};
 use crate::hosts::HostsConfig;
 use crate::problem::Problem;
@@ -25,7 +25,7 @@ pub(super) struct HostsLookup {
     pub(super) unsplit_config_path: Option<PathBuf>,
     /// The registry credentials in containerd's configuration. containerd sends them to no mirror,
     /// so `hosts.toml` passes them to the agent in a sealed header.
-    pub(super) credentials: NodeCredentials,
+    pub(super) credentials: ContainerdCredentials,
     /// The text that tells the operator when containerd will read these directories, or what to do
     /// first. With `None`, the operator gets the default instructions of the module `restart`.
     pub(super) next_steps: Option<String>,

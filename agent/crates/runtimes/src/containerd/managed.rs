@@ -120,7 +120,7 @@ fn add_bypass_causes(
         let cause = format!("{name} generates containerd's files, and none names the agent");
         let problem = Problem::new(cause, remedy.to_owned());
         plan.likely_test_failure_causes
-            .push(LikelyCause::for_all(problem));
+            .push(LikelyCause::for_all_registries(problem));
     }
     Ok(())
 }

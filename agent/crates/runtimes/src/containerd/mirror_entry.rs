@@ -103,7 +103,7 @@ fn plan_hosts_file_with_agent(
     plan.notes.extend(upstream.notes);
     plan.files.push(DesiredFile {
         is_secret: has_credentials,
-        ..DesiredFile::merged(path, text, hosts.mode)
+        ..DesiredFile::partly_owned(path, text, hosts.mode)
     });
     Ok(())
 }

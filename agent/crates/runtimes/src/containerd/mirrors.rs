@@ -9,7 +9,7 @@ use std::fmt::Write as _;
 
 use toml_edit::DocumentMut;
 
-use super::credentials::NodeCredentials;
+use super::credentials::ContainerdCredentials;
 use super::lookup::HostsLookup;
 use super::settings::{ContainerdSettings, RESTART_COMMAND};
 use crate::names::registry_name;
@@ -46,7 +46,7 @@ pub(super) fn hosts_lookup_if_table_suffices(
             .then(|| WILDCARD.to_owned()),
     );
     lacking_agent.retain(|name| !is_agent_first(name));
-    let credentials = NodeCredentials::from_settings(settings, &setup.config)?;
+    let credentials = ContainerdCredentials::from_settings(settings, &setup.config)?;
     // Whether containerd's configuration has credentials for a registry that is to use the agent.
     let needs_credentials = credentials.hosts().any(|host| {
         let name = registry_name(host);

@@ -142,7 +142,7 @@ fn lookup_for_version(
 /// Runs this host's containerd program. Returns `None` if that fails or if darter's option `--root`
 /// names another file system than the host's.
 fn run_containerd(root: &FsRoot, args: &[&str]) -> Option<String> {
-    if !root.is_host() {
+    if !root.is_own_root() {
         return None;
     }
     let output = Command::new("containerd").args(args).output().ok()?;

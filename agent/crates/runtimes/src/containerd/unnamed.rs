@@ -106,7 +106,7 @@ pub(super) fn plan(
         }
     }
     let entry = agent_entry(
-        &upstream::for_default_directory(&default_settings.document),
+        &upstream::host_for_default_directory(&default_settings.document),
         setup.tls_cert(),
     );
     insert_agent_entry_first(
@@ -116,7 +116,7 @@ pub(super) fn plan(
         entry,
     )?;
     let text = default_settings.document.to_string();
-    plan.files.push(DesiredFile::merged(
+    plan.files.push(DesiredFile::partly_owned(
         default_hosts_file,
         text,
         default_settings.mode,

@@ -143,7 +143,7 @@ async fn an_agent_in_second_place_is_not_connected_although_the_test_reaches_it(
         at_ms: u64::MAX,
     };
     let mut saved = problem::load(node.folder.path()).unwrap();
-    assert!(!saved.drop_connected(&[fallen_through], &[]));
+    assert!(!saved.drop_connected_registries(&[fallen_through], &[]));
 }
 
 #[tokio::test]
@@ -225,8 +225,11 @@ async fn a_failed_test_of_the_cri_is_disproved_only_by_a_request_after_a_restart
         at_ms: u64::MAX,
     }];
     let mut saved = problem::load(node.folder.path()).unwrap();
-    assert!(!saved.drop_connected(&requests, &[]), "{saved:?}");
+    assert!(
+        !saved.drop_connected_registries(&requests, &[]),
+        "{saved:?}"
+    );
     fs::remove_file(&socket).unwrap();
     let _after = runtime(&socket, address, &[]);
-    assert!(saved.drop_connected(&requests, &[]), "{saved:?}");
+    assert!(saved.drop_connected_registries(&requests, &[]), "{saved:?}");
 }

@@ -160,7 +160,7 @@ fn rules_for_many_registries_stay_in_force() {
         assert_refused(stage.plan(RuntimeKind::Crio, CONFIG, &[]), says);
         // The others are configured, and this one's entry from an earlier run is removed.
         let plan = stage.plan(RuntimeKind::Crio, &both, &[]).unwrap();
-        assert_eq!(plan.skipped, hosts(&["registry.example.org"]));
+        assert_eq!(plan.left_to_operator, hosts(&["registry.example.org"]));
         assert!(
             plan.notes[0].starts_with("left out: registry.example.org. ")
                 && plan.notes[0].contains(says),

@@ -111,7 +111,10 @@ async fn a_blob_that_is_given_up_reaches_only_its_reader_and_not_the_disk() {
     } = pull;
     assert!(pull.read == content.bytes && pull.reader.has_complete_copy());
     assert_eq!(
-        (store.buffered_bytes(), store.health().slow_disk_drop_count),
+        (
+            store.buffered_bytes(),
+            store.health().slow_disk_dropped_blob_count
+        ),
         (MIB / 4, 1)
     );
     let file = path(&pull.dir.path().join("cache"), &content, CacheArea::Partial);
@@ -206,15 +209,26 @@ async fn a_blob_that_must_be_verified_first_is_not_given_up() {
 #[tokio::test(start_paused = true)]
 async fn each_reader_of_a_truncated_blob_ends_where_it_can_continue_the_digest() {
     let mut pull = SlowPull::new(layer(1)).await;
-    assert!(pull.reader.end_early().await.is_none());
+    assert!(pull.reader.end_early_if_truncated().await.is_none());
     pull.content.write(&pull.blob, BUFFERED + 2).await;
     assert!(pull.blob.truncate() && pull.blob.make_transient().is_none());
-    assert!(pull.blob.reader(1..9).end_early().await.is_none());
-    let tail = pull.blob.reader(1..u64::MAX).end_early().await.unwrap();
+    assert!(
+        pull.blob
+            .reader(1..9)
+            .end_early_if_truncated()
+            .await
+            .is_none()
+    );
+    let tail = pull
+        .blob
+        .reader(1..u64::MAX)
+        .end_early_if_truncated()
+        .await
+        .unwrap();
     assert!(tail.offset == 1 && tail.hasher.is_none());
     let late = (pull.blob.reader(0..u64::MAX), Vec::new());
     for (mut reader, mut read) in [(pull.reader, pull.read), late] {
-        let end = reader.end_early().await.unwrap();
+        let end = reader.end_early_if_truncated().await.unwrap();
         read.extend(drain(&mut reader).await.0);
         let (start, rest) = pull.content.bytes.split_at(MIB as usize);
         assert!(read == start && end.offset == MIB);
@@ -233,7 +247,7 @@ async fn bytes_that_ran_ahead_are_compared_before_a_reader_ends_early() {
     pull.reader.stream_unverified("other bytes".into());
     pull.content.write(&pull.blob, BUFFERED).await;
     assert!(pull.blob.truncate() && !pull.reader.may_stream_unverified());
-    assert!(pull.reader.end_early().await.is_none());
+    assert!(pull.reader.end_early_if_truncated().await.is_none());
     assert!(matches!(
         pull.reader.next().await,
         Err(StoreError::StreamedBytesDiffer)
@@ -245,7 +259,7 @@ async fn a_truncated_blob_is_finished_for_a_caller_that_wants_the_copy() {
     let mut pull = SlowPull::new(layer(1)).await;
     assert!(pull.blob.truncate());
     pull.store.require_cached(&pull.content.task);
-    assert!(!pull.blob.is_stream_only() && pull.reader.end_early().await.is_none());
+    assert!(!pull.blob.is_stream_only() && pull.reader.end_early_if_truncated().await.is_none());
 }
 
 #[tokio::test(start_paused = true)]
@@ -253,7 +267,7 @@ async fn a_reader_that_has_the_digest_gets_no_repaired_piece() {
     let pull = SlowPull::new(layer(1)).await;
     assert!(pull.blob.truncate());
     let mut late = pull.blob.reader(0..u64::MAX);
-    late.end_early().await.unwrap();
+    late.end_early_if_truncated().await.unwrap();
     crate::publish::drop_corrupt_piece(&pull.blob, &pull.blob.files().unwrap(), PieceIndex(0));
     pull.content.write(&pull.blob, 0).await;
     assert!(matches!(late.next().await, Err(StoreError::PieceLost)));

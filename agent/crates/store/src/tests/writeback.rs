@@ -460,7 +460,7 @@ async fn blobs_that_were_read_give_way_while_the_disk_is_behind() {
         let last = disk.file(&parts[5], CacheArea::Partial).unwrap();
         assert_eq!(last.iter().any(|byte| *byte != 0), is_keeping);
         assert_eq!(kept, [true, is_keeping, is_keeping, is_keeping, true, true]);
-        assert_eq!(store.buffer_size_if_disk_is_behind().is_none(), is_keeping);
+        assert_eq!(store.buffer_limit_if_disk_is_behind().is_none(), is_keeping);
         assert_served(&store, &parts[0]).await;
         assert_served(&store, &parts[5]).await;
     }

@@ -24,7 +24,7 @@ mod config;
 pub use address::{Addresses, Subnet};
 pub use agent::{AgentProcess, AgentTraffic, command_without_user_env};
 use config::AgentConfig;
-pub use config::disable_public_defaults;
+pub use config::disable_default_internet_servers;
 
 /// The limit on the agents in a cluster. Larger clusters need the simulator in `chaos-tests/sim`.
 pub const AGENTS_MAX: usize = 64;
@@ -50,7 +50,7 @@ pub struct ClusterOptions {
     /// The registry that the agents trust, and whose TLS they intercept.
     pub registry: UpstreamRegistry,
     /// Settings merged into every agent's configuration, or `null`.
-    pub overrides: serde_json::Value,
+    pub config_overrides: serde_json::Value,
 }
 
 /// A registry as it appears in the agents' configuration.
@@ -144,7 +144,7 @@ impl LocalCluster {
                 all_agent_addresses: &addresses,
                 registry: options.registry.address,
                 ca_file: ca_file.as_deref(),
-                overrides: &options.overrides,
+                overrides: &options.config_overrides,
             };
             let yaml = config.yaml().context("cannot render a configuration")?;
             create_file(&agent_dir.join("darter.yaml"), &yaml, PUBLIC_MODE)?;

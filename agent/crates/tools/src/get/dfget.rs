@@ -29,8 +29,7 @@ use super::output::OutputError;
 use super::progress::{ProgressReporter, TransferMeter};
 use super::transfer::{BypassReason, TransferError, TransferEvent};
 use super::{
-    GetContext, Interruption, direct_connection_warnings, output_path, run_interruptibly,
-    state_directory,
+    GetContext, Interruption, output_path, run_interruptibly, state_directory, tls_option_warnings,
 };
 use crate::demo::progress::DisplayMode;
 use log::{DfgetLog, Level};
@@ -397,7 +396,7 @@ impl Dfget {
         log: &DfgetLog,
         meter: &TransferMeter,
     ) -> Result<(u64, u32), DfgetError> {
-        for line in direct_connection_warnings(&self.options) {
+        for line in tls_option_warnings(&self.options) {
             terminal::print_error(line);
             log.write_line(Level::Warn, line);
         }
@@ -442,17 +441,16 @@ impl Dfget {
                     ));
                     print_line(format_args!("start download by dragonfly..."));
                 }
-                TransferEvent::AgentAbandoned(
-                    BypassReason::Broken | BypassReason::Wrong,
-                    cause,
-                ) => print_line(format_args!(
-                    "failed to download by dragonfly: {cause}, and start try to download from \
+                TransferEvent::GaveUpOnAgent(BypassReason::Broken | BypassReason::Wrong, cause) => {
+                    print_line(format_args!(
+                        "failed to download by dragonfly: {cause}, and start try to download from \
                      source"
-                )),
+                    ))
+                }
                 TransferEvent::UsingUpstream => print_line(format_args!(
                     "start download {name} from the source station"
                 )),
-                TransferEvent::AgentAbandoned(_, cause) | TransferEvent::Retrying(cause) => {
+                TransferEvent::GaveUpOnAgent(_, cause) | TransferEvent::Retrying(cause) => {
                     log.write_line(Level::Warn, &cause.to_string())
                 }
                 TransferEvent::Restarted | TransferEvent::Resumed(_) => {}
@@ -462,7 +460,7 @@ impl Dfget {
         match run_interruptibly(fetch, self.options.timeout).await {
             Ok(Ok(fetched)) => Ok((fetched.bytes, reason_code(fetched.bypass))),
             Ok(Err(failure)) => Err(DfgetError::from(&failure)),
-            Err(interruption @ (Interruption::TimedOut | Interruption::Stopped)) => {
+            Err(interruption @ (Interruption::TimedOut | Interruption::StopSignal)) => {
                 Err(DfgetError {
                     code: DfgetCode::DownloadFailed,
                     reason: 0,

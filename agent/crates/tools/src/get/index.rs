@@ -24,7 +24,7 @@ use url::Url;
 
 use super::output::OutputPath;
 use super::progress::TransferMeter;
-use super::request::explain;
+use super::request::describe_upstream_error;
 use super::{EXIT_STOPPED, GetContext, Interruption, fetch_with_progress, name, run_interruptibly};
 use crate::demo::progress::DisplayMode;
 
@@ -148,7 +148,7 @@ pub(super) fn print_summary(
         Ok(Ok(())) if failed == 0 => terminal::print(&line),
         Ok(Ok(())) => terminal::fail(&line),
         Ok(Err(error)) => terminal::fail(&format!("{error}\n{line}")),
-        Err(Interruption::Stopped) => {
+        Err(Interruption::StopSignal) => {
             terminal::print_error(&format!("stopped; run the same command to resume\n{line}"));
             ExitCode::from(EXIT_STOPPED)
         }
@@ -308,7 +308,7 @@ async fn request(
 async fn fetch_index(context: &GetContext<'_>, url: &Url) -> anyhow::Result<String> {
     let followed = request(context, &Method::GET, url)
         .await
-        .map_err(|error| anyhow!(explain(&error)))?;
+        .map_err(|error| anyhow!(describe_upstream_error(&error)))?;
     let (head, body) = followed.response.into_parts();
     let url = redact(url);
     if !head.status.is_success() {

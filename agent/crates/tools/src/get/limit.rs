@@ -41,7 +41,7 @@ impl GetLimits {
     pub(super) fn new(own_rate: u64, share: Option<RateShare>) -> Self {
         let effective_rate = Arc::new(AtomicU64::new(own_rate));
         Self {
-            limit: RateLimit::with_shared_rate(effective_rate.clone()),
+            limit: RateLimit::with_adjustable_rate(effective_rate.clone()),
             effective_rate,
             own_rate,
             share,

@@ -27,7 +27,7 @@ use super::check::ExpectedChecksum;
 use super::index::{FileCounts, print_summary};
 use super::output::OutputPath;
 use super::progress::{MultiFileProgress, ProgressReporter, TransferMeter};
-use super::request::{AttemptError, explain};
+use super::request::{AttemptError, describe_upstream_error};
 use super::transfer::TransferError;
 use super::{GetContext, fetch_and_describe, run_interruptibly};
 use crate::demo::progress::DisplayMode;
@@ -244,7 +244,7 @@ impl ApiClient<'_> {
             .request_with_retries(&Method::GET, url, headers)
             .await;
         let response = sent
-            .map_err(|error| outage_error(explain(&error)))?
+            .map_err(|error| outage_error(describe_upstream_error(&error)))?
             .response;
         if !response.status().is_success() {
             return Err(ApiError {

@@ -396,8 +396,12 @@ impl GetOptions {
                 .context("there is no home directory: pass the file with --netrc-file")?,
             None => return Ok(None),
         };
-        let text = fs::read_to_string(&file)
-            .with_context(|| format!("{} cannot be read", darter_config::shown_path(&file)))?;
+        let text = fs::read_to_string(&file).with_context(|| {
+            format!(
+                "{} cannot be read",
+                darter_config::path_unless_secret(&file)
+            )
+        })?;
         let credentials = netrc::find(
             &text,
             source.url.host_str().unwrap_or_default(),

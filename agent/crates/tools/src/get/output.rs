@@ -207,7 +207,7 @@ impl FileSink {
     }
 
     /// Verifies and syncs the file, then renames it to its final name. Returns its length.
-    pub(super) async fn publish(mut self) -> Result<u64, OutputError> {
+    pub(super) async fn verify_and_rename(mut self) -> Result<u64, OutputError> {
         self.send(WriteCommand::Publish).await?;
         drop(self.commands);
         writer_result(self.writer.await)?;

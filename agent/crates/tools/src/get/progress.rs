@@ -138,7 +138,7 @@ impl TransferMeter {
     /// Returns whether the agent has received no byte of the file since `started`, the time at
     /// which this command's download began. It is `false` if the agent has not reported when it
     /// last received a byte.
-    pub(super) fn was_cached_at(&self, started: Instant) -> bool {
+    pub(super) fn was_cached_before(&self, started: Instant) -> bool {
         let Some((report, reported_at)) = *lock(&self.last_report) else {
             return false;
         };

@@ -143,7 +143,7 @@ impl FetchRoute<'_> {
                     .await
                 {
                     Ok(after_redirects) => Ok(after_redirects.response),
-                    Err(error) => Err(AttemptError::Broken(explain(&error))),
+                    Err(error) => Err(AttemptError::Broken(describe_upstream_error(&error))),
                 };
             }
         };
@@ -228,7 +228,7 @@ fn file_request_value(options: &GetOptions) -> Option<HeaderValue> {
 
 /// Describes an upstream failure for this command's user. The error's own messages would refer to
 /// the agent's configuration, which does not apply here.
-pub(super) fn explain(error: &UpstreamError) -> String {
+pub(super) fn describe_upstream_error(error: &UpstreamError) -> String {
     match error {
         UpstreamError::Dial(DialError::Untrusted { host, .. }) => {
             format!(

@@ -65,7 +65,7 @@ pub(super) enum TransferEvent<'a> {
     /// The file comes through the agent at this address.
     UsingAgent(&'a str),
     /// The transfer gave up on the agent.
-    AgentAbandoned(BypassReason, &'a AttemptError),
+    GaveUpOnAgent(BypassReason, &'a AttemptError),
     /// The transfer is using the upstream.
     UsingUpstream,
     /// The partial file has a different or unknown version, so the download starts over.
@@ -82,7 +82,7 @@ impl TransferEvent<'_> {
     pub(super) fn log_text(&self) -> String {
         match self {
             Self::UsingAgent(address) => format!("Agent({address:?})"),
-            Self::AgentAbandoned(bypass, cause) => format!("Left({bypass:?}, {cause:?})"),
+            Self::GaveUpOnAgent(bypass, cause) => format!("Left({bypass:?}, {cause:?})"),
             Self::UsingUpstream => "Source".to_owned(),
             Self::Restarted => "Anew".to_owned(),
             Self::Resumed(bytes) => format!("GoneOn({bytes})"),
@@ -144,7 +144,7 @@ impl Transfer<'_> {
         let (bypass, why) = match self.agent {
             Err(bypass) => (bypass, "the agent is not used".to_owned()),
             Ok(address) => match self.fetch_through_agent(address, &mut sink).await {
-                Ok(()) => match sink.publish().await {
+                Ok(()) => match sink.verify_and_rename().await {
                     Ok(bytes) => {
                         return Ok(FetchedFile {
                             bytes,
@@ -155,10 +155,7 @@ impl Transfer<'_> {
                         // The agent may have cached an older version of the file, so the upstream
                         // is tried too.
                         let cause = AttemptError::Output(mismatch.into());
-                        (self.on_event)(&TransferEvent::AgentAbandoned(
-                            BypassReason::Wrong,
-                            &cause,
-                        ));
+                        (self.on_event)(&TransferEvent::GaveUpOnAgent(BypassReason::Wrong, &cause));
                         sink = FileSink::open(self.target, &self.resume_key, expected)?;
                         // `why` is shown only with `--notbs`, which is not set here.
                         (BypassReason::Wrong, String::new())
@@ -177,7 +174,7 @@ impl Transfer<'_> {
                     return Err(TransferError::Upstream { bypass, cause });
                 }
                 Err((bypass, cause)) => {
-                    (self.on_event)(&TransferEvent::AgentAbandoned(bypass, &cause));
+                    (self.on_event)(&TransferEvent::GaveUpOnAgent(bypass, &cause));
                     (bypass, cause.to_string())
                 }
             },
@@ -189,7 +186,7 @@ impl Transfer<'_> {
         (self.on_event)(&TransferEvent::UsingUpstream);
         match self.fetch_from_upstream(&mut sink, bypass).await {
             Ok(()) => Ok(FetchedFile {
-                bytes: sink.publish().await?,
+                bytes: sink.verify_and_rename().await?,
                 bypass: Some(bypass),
             }),
             Err(AttemptError::Output(error)) => Err(error.into()),

@@ -18,7 +18,7 @@ use crate::quic::Timing;
 
 /// Limit on the members that are watched at a time. Further ones are not reported, because this
 /// many are enough for a diagnosis.
-pub(super) const WATCHED_MAX: usize = 64;
+pub(super) const WATCHED_PORTS_MAX: usize = 64;
 /// How long a closed port is reported. If this agent still needs the member after that, its next
 /// failed dial starts a new watch.
 const WATCH_TIME_MAX: Duration = Duration::from_secs(3600);

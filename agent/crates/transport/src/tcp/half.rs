@@ -105,7 +105,7 @@ impl CheckedOutConn {
     }
 
     /// Runs `f` on the connection if it is still in use.
-    pub(super) fn with(&self, f: impl FnOnce(&mut Conn)) {
+    pub(super) fn with_conn(&self, f: impl FnOnce(&mut Conn)) {
         if let Some(shared) = self.shared.upgrade() {
             shared.with(f);
         }

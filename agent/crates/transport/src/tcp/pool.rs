@@ -102,7 +102,7 @@ pub(crate) enum TcpOpenError {
     /// for it.
     StillDialling,
     /// One side has reached a limit on connections, dials or waiting callers.
-    Full,
+    LimitReached,
     /// One side rejected the other's identity.
     IdentityRejected(NetError),
     /// The connection failed before authentication.
@@ -288,7 +288,7 @@ impl TcpPool {
         } else if entry.waiting.len() < WAITING_CALLERS_MAX {
             self.dial(peer, now)
         } else {
-            Err(TcpOpenError::Full)
+            Err(TcpOpenError::LimitReached)
         };
         match dial_started {
             Ok(()) => self
@@ -309,7 +309,7 @@ impl TcpPool {
         let has_capacity =
             self.outgoing_count(peer.id) < CONNECTIONS_PER_PEER_MAX && self.dials.len() < DIALS_MAX;
         if !has_capacity || (self.is_full() && !self.close_oldest_idle()) {
-            return Err(TcpOpenError::Full);
+            return Err(TcpOpenError::LimitReached);
         }
         let dial = tasks::dial(
             self.listen,
@@ -336,7 +336,7 @@ impl TcpPool {
         }
         // TCP is not tried with the peer for a while, unless the dial has only met a limit, or
         // another dial to it has succeeded.
-        if !matches!(failure, TcpOpenError::Full)
+        if !matches!(failure, TcpOpenError::LimitReached)
             && !self.live_connections.is_reachable_over_tcp(peer.id)
         {
             self.failed_peers.insert(peer.id, ());
@@ -358,7 +358,7 @@ impl TcpPool {
     /// Starts to probe a peer's TCP port, unless that is in progress or too many are probed.
     fn probe_port(&mut self, peer: Peer) {
         let is_probed = self.port_probes.keys().any(|other| other.addr == peer.addr);
-        if !is_probed && self.port_probes.len() < closed::WATCHED_MAX {
+        if !is_probed && self.port_probes.len() < closed::WATCHED_PORTS_MAX {
             let connections = self.live_connections.clone();
             let metrics = self.metrics.clone();
             let probe = closed::report_until_port_opens(

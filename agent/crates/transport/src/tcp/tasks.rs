@@ -74,10 +74,11 @@ pub(super) async fn dial(
         let mut conn = Conn::new(stream.into(), read_count);
         // In TLS 1.3, this side's handshake completes before the peer has checked this agent's
         // certificate. The peer's first chunk shows whether it has accepted this agent. A peer at
-        // its limit on connections sends the chunk `Full`, which arrives here as `LimitReached`.
+        // its limit on connections sends the chunk `LimitReached`, which arrives here as
+        // `LimitReached`.
         match poll_fn(|cx| conn.poll_chunk_header(cx)).await {
             Ok(_) => Ok(conn),
-            Err(NetError::LimitReached) => Err(TcpOpenError::Full),
+            Err(NetError::LimitReached) => Err(TcpOpenError::LimitReached),
             Err(error) => Err(to_open_error(error)),
         }
     };
@@ -191,7 +192,7 @@ pub(super) async fn supervise(
     closing: CancellationToken,
 ) -> Result<Conn, NetError> {
     // This restarts the timer for silence, because silence between two streams does not count.
-    checked_out.with(Conn::begin_stream);
+    checked_out.with_conn(Conn::begin_stream);
     let period = timing
         .keep_alive_interval
         .min(first_byte_timeout / CHECKS_PER_TIMEOUT);
@@ -202,10 +203,10 @@ pub(super) async fn supervise(
             biased;
             conn = checked_out.wait_for_return() => break conn?,
             () = closing.cancelled() => {
-                checked_out.with(|conn| conn.abort(NetError::TransportClosed));
+                checked_out.with_conn(|conn| conn.abort(NetError::TransportClosed));
                 return Err(NetError::TransportClosed);
             }
-            _ = ticker.tick() => checked_out.with(|conn| {
+            _ = ticker.tick() => checked_out.with_conn(|conn| {
                 conn.keep_alive_tick(timing.keep_alive_interval, timing.silence_timeout, first_byte_timeout);
             }),
         }

@@ -166,7 +166,7 @@ async fn connections_with_one_peer_are_bounded() {
     }
     assert!(matches!(a.open(&b).await, Err(NetError::LimitReached)));
     // The agent then falls back to QUIC.
-    let stream = timeout(DEADLINE, a.transport.open_bulk(b.peer()))
+    let stream = timeout(DEADLINE, a.transport.open_for_piece(b.peer()))
         .await
         .unwrap()
         .unwrap();
@@ -193,7 +193,10 @@ async fn closed_tcp_port_falls_back_to_quic_and_is_remembered() {
     let (_b, _, peer) = with_mode(TransportMode::Quic, 2);
     // On the first attempt, the QUIC handshake may be slow, but the TCP one is not.
     for _ in 0..3 {
-        let stream = timeout(DEADLINE, a.open_bulk(peer)).await.unwrap().unwrap();
+        let stream = timeout(DEADLINE, a.open_for_piece(peer))
+            .await
+            .unwrap()
+            .unwrap();
         assert_eq!(stream.transport_kind(), TransportKind::Quic);
     }
     let closed = fallbacks(&metrics, FallbackToQuicReason::Closed);
@@ -211,7 +214,12 @@ async fn a_closed_port_is_reported_until_it_opens() {
     tokio::spawn(darter_testing::bound_jumps());
     let (a, metrics, _) = with_mode(TransportMode::Auto, 1);
     let (_b, _, peer) = with_mode(TransportMode::Quic, 2);
-    drop(timeout(DEADLINE, a.open_bulk(peer)).await.unwrap().unwrap());
+    drop(
+        timeout(DEADLINE, a.open_for_piece(peer))
+            .await
+            .unwrap()
+            .unwrap(),
+    );
     let closed = || metrics.tcp_unreachable.addresses();
     until("it is reported", || closed() == [peer.addr].into()).await;
     let _listener = crate::tcp::listen(peer.addr).unwrap();
@@ -228,7 +236,7 @@ async fn the_port_of_a_member_that_is_gone_is_not_reported() {
     let (a, metrics, _) = with_timing(TransportMode::Auto, 1, timing);
     let (b, _, peer) = with_mode(TransportMode::Auto, 2);
     b.close().await;
-    assert!(a.open_bulk(peer).await.is_err());
+    assert!(a.open_for_piece(peer).await.is_err());
     assert!(metrics.tcp_unreachable.addresses().is_empty());
 }
 
@@ -278,7 +286,10 @@ async fn silent_tcp_port_falls_back_to_quic_quickly() {
         .unwrap();
     drop(timeout(DEADLINE, a.open(peer)).await.unwrap().unwrap());
     let begin = tokio::time::Instant::now();
-    let stream = timeout(DEADLINE, a.open_bulk(peer)).await.unwrap().unwrap();
+    let stream = timeout(DEADLINE, a.open_for_piece(peer))
+        .await
+        .unwrap()
+        .unwrap();
     // The extra delay over a QUIC stream is a constant well below this bound.
     assert!(
         begin.elapsed() < Duration::from_secs(1),
@@ -294,7 +305,10 @@ async fn silent_tcp_port_falls_back_to_quic_quickly() {
     );
     // The dial continues, and later callers do not wait for it.
     let begin = tokio::time::Instant::now();
-    let stream = timeout(DEADLINE, a.open_bulk(peer)).await.unwrap().unwrap();
+    let stream = timeout(DEADLINE, a.open_for_piece(peer))
+        .await
+        .unwrap()
+        .unwrap();
     assert!(
         begin.elapsed() < selection::TCP_DIAL_WAIT,
         "{:?}",
@@ -336,7 +350,10 @@ async fn stalled_stream_moves_later_streams_to_quic() {
         a.shared.live_connections.is_reachable_over_tcp(peer.id)
     })
     .await;
-    let mut stream = timeout(DEADLINE, a.open_bulk(peer)).await.unwrap().unwrap();
+    let mut stream = timeout(DEADLINE, a.open_for_piece(peer))
+        .await
+        .unwrap()
+        .unwrap();
     assert_eq!(stream.transport_kind(), TransportKind::Tcp);
     stream.send(&7u8).await.unwrap();
     let _served = timeout(DEADLINE, b.accept()).await.unwrap().unwrap();
@@ -345,7 +362,7 @@ async fn stalled_stream_moves_later_streams_to_quic() {
     drop(stream);
     let next = async {
         // The connection is cleaned up in the background.
-        while timeout(DEADLINE, a.open_bulk(peer))
+        while timeout(DEADLINE, a.open_for_piece(peer))
             .await
             .unwrap()
             .unwrap()
@@ -368,7 +385,10 @@ async fn expect_bulk_dials_one_connection_ahead() {
         a.shared.live_connections.is_reachable_over_tcp(peer.id)
     })
     .await;
-    let stream = timeout(DEADLINE, a.open_bulk(peer)).await.unwrap().unwrap();
+    let stream = timeout(DEADLINE, a.open_for_piece(peer))
+        .await
+        .unwrap()
+        .unwrap();
     a.preconnect_bulk(peer);
     assert_eq!(
         (stream.transport_kind(), metrics.tcp_connections.get()),
@@ -397,7 +417,10 @@ async fn mode_selects_the_transport() {
             talk,
             "{mode:?}"
         );
-        let mut bulk = timeout(DEADLINE, a.open_bulk(peer)).await.unwrap().unwrap();
+        let mut bulk = timeout(DEADLINE, a.open_for_piece(peer))
+            .await
+            .unwrap()
+            .unwrap();
         if mode != TransportMode::Quic && bulk.transport_kind() == TransportKind::Quic {
             // On a busy machine, the first dial took longer than a stream waits.
             until("the connection is there", || {
@@ -405,7 +428,10 @@ async fn mode_selects_the_transport() {
             })
             .await;
             tokio::time::sleep(Duration::from_millis(200)).await;
-            bulk = timeout(DEADLINE, a.open_bulk(peer)).await.unwrap().unwrap();
+            bulk = timeout(DEADLINE, a.open_for_piece(peer))
+                .await
+                .unwrap()
+                .unwrap();
         }
         assert_eq!(
             bulk.transport_kind() == TransportKind::Tcp,

@@ -86,7 +86,7 @@ impl Egress {
             let may_be_local = true;
             let stream = self
                 .dialer
-                .dial_checked(&proxy_host, proxy_port, may_be_local);
+                .dial_allowed_address(&proxy_host, proxy_port, may_be_local);
             let link = UpstreamStream::Plain(stream.await?);
             if !proxy_has_tls {
                 return Ok(link);

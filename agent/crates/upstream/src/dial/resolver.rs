@@ -49,7 +49,7 @@ impl Resolver {
     /// Reads `resolv_conf`, a copy of an ordinary pod's resolv.conf, which names the cluster's DNS
     /// server. It is not the file that `getaddrinfo` uses. An unusable file is logged, and the
     /// node's resolver is then used for all names.
-    pub(super) fn with_cluster(resolv_conf: &Path) -> Self {
+    pub(super) fn with_cluster_dns(resolv_conf: &Path) -> Self {
         match ClusterDns::read(resolv_conf) {
             Ok(cluster) => Self {
                 cluster: Some(cluster),

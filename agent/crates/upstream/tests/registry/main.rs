@@ -433,7 +433,7 @@ async fn an_urgent_fetch_skips_the_queue() {
     let body = tokio::select! {
         biased;
         _ = &mut waiting => panic!("there was no turn left"),
-        body = upstream.fetch_without_slot(&from, 9..12, LENGTH) => body.unwrap(),
+        body = upstream.fetch_without_queueing(&from, 9..12, LENGTH) => body.unwrap(),
     };
     assert_eq!(read_all(body).await.unwrap(), &BLOB[9..12]);
     assert_eq!(registry.seen().len(), FETCHES_MAX + 1);

@@ -74,7 +74,7 @@ impl Net {
                         let wrong = Some(ErrorKind::Mismatch);
                         core.handle_batch_failed(from, &id, pieces.first, wrong, view, now);
                     } else if core.awaits_batch_starting_at(from, &id, pieces.first) {
-                        core.handle_pieces(from, &id, pieces, now);
+                        core.handle_stored_pieces(from, &id, pieces, now);
                     }
                 });
             }

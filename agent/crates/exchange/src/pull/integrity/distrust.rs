@@ -69,7 +69,7 @@ async fn report_culprits(
     // A home accepts complaints only from members that are registered for the task.
     let may_announce_in_gossip = false;
     pulls
-        .register_stored(home, task, may_announce_in_gossip)
+        .register_stored_pieces(home, task, may_announce_in_gossip)
         .await;
     for (peer, piece @ PieceIndex(index)) in wrong_piece_by_culprit {
         tracing::warn!(

@@ -217,7 +217,7 @@ pub async fn check_resumption(
 }
 
 /// Handles a notice on this node, and sends it to the `member_count` other members that rank
-/// highest for `task`. Returns whether `handle_notice` has returned `true` on any of them.
+/// highest for `task`. Returns whether `handle_damage_notice` has returned `true` on any of them.
 pub(in crate::pull) async fn notify(
     pulls: &Pulls,
     task: &TaskId,
@@ -234,7 +234,7 @@ pub(in crate::pull) async fn notify(
         )
         .await;
     }
-    let own_reply = handle_notice(pulls, &notice).await;
+    let own_reply = handle_damage_notice(pulls, &notice).await;
     notify_others(pulls, task, member_count, |_| notice.clone()).await || own_reply
 }
 
@@ -258,13 +258,13 @@ async fn notify_others(
             REPLY_TIMEOUT,
         )
     });
-    let replies: Vec<_> = members::ask_many(notices).collect().await;
+    let replies: Vec<_> = members::ask_concurrently(notices).collect().await;
     replies.contains(&MemberResponse::Replied(true))
 }
 
 /// Handles a notice on this node. The result depends on the kind of notice: `true` once damage is
 /// recorded, whether the resumption is refused, or whether a copy was discarded.
-pub(crate) async fn handle_notice(pulls: &Pulls, notice: &DamageNotice) -> bool {
+pub(crate) async fn handle_damage_notice(pulls: &Pulls, notice: &DamageNotice) -> bool {
     match notice {
         DamageNotice::WrongBytesServed {
             task,
@@ -321,7 +321,7 @@ async fn discard(pulls: &Pulls, copies: &[WrongCopy]) -> bool {
     let discarded = spawn_blocking(move || {
         let _entered = span.enter();
         for task in &tasks {
-            store.discard_and_report(task);
+            store.discard_and_notify_subscribers(task);
         }
         for task in &tasks {
             tracing::warn!(%task, "cached bytes differ from their source: discarded");

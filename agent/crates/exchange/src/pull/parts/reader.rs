@@ -12,7 +12,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
-use darter_common::sizes::THRESHOLD_LOG_TARGET;
+use darter_common::sizes::LIMIT_REACHED_LOG_TARGET;
 use darter_store::verify::BlobHasher;
 use darter_swarm::times;
 use darter_upstream::{FilePart, UpstreamError};
@@ -206,12 +206,11 @@ impl PartsReader {
             length,
             ..
         } = &*self.file.request;
-        let first_byte =
-            self.file
-                .pulls
-                .context
-                .upstream
-                .fetch_without_slot(upstream_request, 0..1, *length);
+        let first_byte = self.file.pulls.context.upstream.fetch_without_queueing(
+            upstream_request,
+            0..1,
+            *length,
+        );
         if let Ok(Err(error @ UpstreamError::LengthMismatch)) =
             timeout(LENGTH_CHECK_TIMEOUT, first_byte).await
         {
@@ -294,7 +293,7 @@ impl PartsReader {
         while self.pending_parts.len() < wanted_parts {
             let offset = self.next_offset + self.pending_parts.len() as u64 * part_bytes;
             let bytes_in_use = (pulls.reads.parts_in_use() + 1) * part_bytes;
-            let write_buffer_bytes = pulls.context.store.buffer_size_if_disk_is_behind();
+            let write_buffer_bytes = pulls.context.store.buffer_limit_if_disk_is_behind();
             // While the disk is too slow, the parts of all clients must fit in half of the write
             // buffer, the memory for pieces that are not written yet. The other half is left to
             // preheats.
@@ -383,7 +382,7 @@ struct FileInParts {
 
 impl FileInParts {
     fn new(pulls: Arc<Pulls>, request: BlobRequest) -> Self {
-        tracing::debug!(target: THRESHOLD_LOG_TARGET, task = %request.task, "reading in parts");
+        tracing::debug!(target: LIMIT_REACHED_LOG_TARGET, task = %request.task, "reading in parts");
         let download = Download::new(&pulls.context.limits);
         pulls
             .reads

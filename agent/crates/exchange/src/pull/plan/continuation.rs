@@ -144,7 +144,7 @@ pub(in crate::pull) enum Progress {
     NotBegun,
     /// This task has delivered nothing, but earlier parts or ranges have, so the response has
     /// begun.
-    Committed,
+    BegunByEarlierRead,
     /// The first byte took so long that the proxy has sent the headers without it.
     HeadersOnly,
     /// This task has delivered bytes.
@@ -251,8 +251,10 @@ impl Interruption {
             Progress::Delivering => Some(UPSTREAM_TIMEOUT),
             // This leaves out `CacheFull`, because a later part that finds the cache full first
             // waits for space (see `pull::parts`).
-            Progress::Committed if self.cause == Cause::CacheFailed => Some(UPSTREAM_TIMEOUT),
-            Progress::Committed | Progress::NotBegun => None,
+            Progress::BegunByEarlierRead if self.cause == Cause::CacheFailed => {
+                Some(UPSTREAM_TIMEOUT)
+            }
+            Progress::BegunByEarlierRead | Progress::NotBegun => None,
         }
     }
 

@@ -50,7 +50,7 @@ pub(super) async fn fetch(
     // The request goes straight to the target of an earlier redirect, if one is cached.
     let Ok(reply) = context
         .upstream
-        .get_ranges_from_cached_target(request, &ranges)
+        .get_ranges_via_cached_redirect(request, &ranges)
         .await
     else {
         return Ok(Err(Declined::Unclear));

@@ -42,7 +42,7 @@ pub(super) struct UpstreamRead {
 
 impl UpstreamRead {
     /// Returns whether the read is in progress.
-    pub(super) fn is_open(&self) -> bool {
+    pub(super) fn is_in_progress(&self) -> bool {
         // `has_changed` fails once the channel's sender is dropped, which happens when the read
         // ends.
         self.stored_up_to.has_changed().is_ok() && self.stored_up_to.borrow().is_ok()
@@ -50,7 +50,7 @@ impl UpstreamRead {
 
     /// Returns whether this read has yet to store the segment at `offset`.
     pub(super) fn will_store(&self, offset: u64) -> bool {
-        self.is_open() && matches!(*self.stored_up_to.borrow(), Ok(end) if end <= offset)
+        self.is_in_progress() && matches!(*self.stored_up_to.borrow(), Ok(end) if end <= offset)
     }
 
     /// Allows the eviction of the segments before `offset`, because a client has received them.
@@ -90,6 +90,6 @@ impl UpstreamReads {
         lock(&self.reading)
             .get(task)?
             .upgrade()
-            .filter(|read| read.is_open())
+            .filter(|read| read.is_in_progress())
     }
 }

@@ -23,7 +23,7 @@ use tokio::time::sleep;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::readers::{UndeliveredSegments, UpstreamRead, UpstreamReads};
-use super::{SegmentedFile, segment_length};
+use super::{SegmentedFile, full_segment_length};
 use crate::pull::error::PullError;
 use crate::pull::run::UPSTREAM_READ_BYTES;
 
@@ -46,7 +46,7 @@ impl UpstreamReads {
     ) -> Result<Arc<UpstreamRead>, PullError> {
         let task = claim.file.task;
         let mut reading = lock(&self.reading);
-        reading.retain(|_, read| read.upgrade().is_some_and(|read| read.is_open()));
+        reading.retain(|_, read| read.upgrade().is_some_and(|read| read.is_in_progress()));
         let running_read = reading.get(&task).and_then(Weak::upgrade);
         if let Some(running_read) = running_read.filter(|read| read.will_store(offset)) {
             // The home sees one claim per node, and the running read still needs it. So dropping
@@ -66,7 +66,7 @@ impl UpstreamReads {
         let undelivered = Arc::<UndeliveredSegments>::default();
         let job_undelivered = undelivered.clone();
         let pulls = claim.file.pulls.clone();
-        let job = pulls.running.spawn_uncancelled(async move {
+        let job = pulls.running.spawn_awaited_on_stop(async move {
             let result = tokio::select! {
                 result = claim.file.read_and_store(offset, &job_undelivered, &progress) => result,
                 never = claim.renew_forever() => match never {},
@@ -164,7 +164,7 @@ impl Drop for UpstreamClaim {
         }
         let pulls = self.file.pulls.clone();
         let task = self.file.task;
-        self.file.pulls.running.spawn_uncancelled(async move {
+        self.file.pulls.running.spawn_awaited_on_stop(async move {
             let tracker = &pulls.context.tracker;
             if let Some(home) = tracker.home(&task) {
                 // This call withdraws the node from the task, which ends its lease. If the call is
@@ -199,7 +199,7 @@ impl SegmentedFile {
         loop {
             let segment_offset = next_offset;
             let padded_length = bytes.len() as u64;
-            let is_last = padded_length < segment_length(segment_offset, self.pulls.sizes());
+            let is_last = padded_length < full_segment_length(segment_offset, self.pulls.sizes());
             if is_last && segment_offset < store_from {
                 // The file ends before `store_from`, so it is shorter than when the earlier
                 // segments were read.
@@ -238,7 +238,7 @@ impl SegmentedFile {
     /// Reads the segment at `offset` from `body`, and appends the padding byte.
     async fn read_segment(&self, body: &mut RangeBody, offset: u64) -> Result<Bytes, PullError> {
         let download = &self.download;
-        let unpadded_length = segment_length(offset, self.pulls.sizes()) as usize - 1;
+        let unpadded_length = full_segment_length(offset, self.pulls.sizes()) as usize - 1;
         let mut bytes = BytesMut::new();
         while bytes.len() < unpadded_length {
             download.bandwidth_limit.wait_for_capacity().await;
@@ -321,7 +321,7 @@ impl SegmentedFile {
             if let Some(home) = pulls.context.tracker.home(&segment)
                 && registered_with != Some(home)
                 && pulls
-                    .register_stored(home, segment, may_announce_in_gossip)
+                    .register_stored_pieces(home, segment, may_announce_in_gossip)
                     .await
             {
                 let mut recent = lock(&pulls.reads.unknown_length_upstream_reads().recent_segments);

@@ -36,7 +36,7 @@ impl PullIo {
     }
 
     /// Announces new pieces to neighbours.
-    pub(crate) fn send_have(&mut self, peers: &[NodeId], pieces: &[PieceRange]) {
+    pub(crate) fn announce_pieces(&mut self, peers: &[NodeId], pieces: &[PieceRange]) {
         self.sessions.announce(peers, pieces);
     }
 

@@ -20,7 +20,7 @@ impl PullIo {
     /// the upstream or a peer. Also notifies the readers if only the upstream's rate limit delays
     /// them, and their clients would meet that limit without the agent too. In both cases a reader
     /// may then fail early.
-    pub(super) fn publish_unavailable_pieces(&self, node: &Node) {
+    pub(super) fn tell_readers_unavailable_pieces(&self, node: &Node) {
         if let Some(pull) = node.pull_of(&self.id().task) {
             let awaited = Vec::from_iter(self.readers.positions.values().copied());
             *lock(&self.pull_handle().unavailable_pieces) = awaited
@@ -66,7 +66,9 @@ impl PullIo {
             // `mark_wanted` tells the store which pieces will need space.
             self.pull_handle().blob.mark_wanted(None);
             downloader.set_wanted_pieces(None, now);
-        } else if !current_readers.is_empty() || (had_readers && downloader.is_partial_read()) {
+        } else if !current_readers.is_empty()
+            || (had_readers && downloader.wants_only_some_pieces())
+        {
             // When the last reader of a range leaves, `wanted` is empty, so the pull fetches
             // nothing more. It need not finish the range, because that reader's client will request
             // a different one next.
@@ -77,9 +79,9 @@ impl PullIo {
             .into_iter()
             .map(|(id, reader)| (id, reader.piece))
             .collect();
-        let previous_positions = self
-            .readers
-            .replace_all(positions, has_background_fetch, now);
+        let previous_positions =
+            self.readers
+                .replace_positions(positions, has_background_fetch, now);
         for (id, piece) in &self.readers.positions {
             if previous_positions.get(id) != Some(piece) {
                 downloader.handle_reader_waiting(*id, *piece, now);

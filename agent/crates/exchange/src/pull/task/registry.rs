@@ -51,7 +51,7 @@ impl PullIo {
             Action::StopRun { run } => {
                 if let Some(open) = self.runs.remove(&run) {
                     open.job.abort();
-                    if open.is_silent(step.now) {
+                    if open.is_next_byte_overdue(step.now) {
                         self.clients.record_failure(&open.client, step.now);
                     }
                 }
@@ -130,7 +130,7 @@ impl PullIo {
                 pieces,
                 started_at: now,
                 received_at: None,
-                is_retried: false,
+                is_request_repeated: false,
             },
         );
     }
@@ -167,7 +167,11 @@ impl PullIo {
     pub(super) fn probe_upstream_per_client(&mut self, run: RunId, node: &Node, now: Instant) {
         let pull = node.pull_of(&self.id().task);
         let has_neighbours = pull.is_some_and(|pull| pull.downloader.neighbours().next().is_some());
-        let Some(open) = self.runs.get_mut(&run).filter(|open| open.is_silent(now)) else {
+        let Some(open) = self
+            .runs
+            .get_mut(&run)
+            .filter(|open| open.is_next_byte_overdue(now))
+        else {
             return;
         };
         // A request whose signature covers its `Range` cannot be changed into a probe. Its client
@@ -178,8 +182,11 @@ impl PullIo {
         }
         let waiting_client = open.client.clone();
         let pieces = open.pieces;
-        if has_neighbours && !open.is_retried && now >= open.started_at + REPEAT_REQUEST_AFTER {
-            open.is_retried = true;
+        if has_neighbours
+            && !open.is_request_repeated
+            && now >= open.started_at + REPEAT_REQUEST_AFTER
+        {
+            open.is_request_repeated = true;
             // `start_probes` includes the run's own client only if that client has repeated its
             // request to this agent, so this pretends that it has.
             self.clients.record_repeated_request(&waiting_client, now);
@@ -190,8 +197,9 @@ impl PullIo {
             self.spawn(move |pulls, handle| async move {
                 let upstream = &pulls.context.upstream;
                 let geometry = handle.blob.geometry();
-                let probe =
-                    |range| upstream.fetch_without_slot(&client.request, range, geometry.length());
+                let probe = |range| {
+                    upstream.fetch_without_queueing(&client.request, range, geometry.length())
+                };
                 let error = if repeats_run {
                     // This is the run's own client, so the probe repeats the run's range. Only a
                     // quick response shows that the run hangs. A failure or a delay proves nothing,
@@ -229,8 +237,9 @@ impl PullIo {
                 return self.clients.record_failure(client, until);
             }
         }
-        let is_stuck =
-            |(_, open): &(RunId, OpenRun)| open.received_at.is_none() && open.is_silent(now);
+        let is_stuck = |(_, open): &(RunId, OpenRun)| {
+            open.received_at.is_none() && open.is_next_byte_overdue(now)
+        };
         let (stuck, others) = std::mem::take(&mut self.runs)
             .into_iter()
             .partition(is_stuck);
@@ -360,7 +369,7 @@ impl PullIo {
             return;
         };
         match reply {
-            Reply::Registered(response) if !pull.is_compatible(response.geometry) => {
+            Reply::Registered(response) if !pull.is_geometry_compatible(response.geometry) => {
                 self.byte_account()
                     .record_upstream_reason(UpstreamReason::OtherPieceSize);
             }

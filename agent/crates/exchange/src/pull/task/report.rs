@@ -118,9 +118,9 @@ impl PullIo {
             self.entry
                 .pulls
                 .running
-                .spawn_uncancelled(report.in_current_span());
+                .spawn_awaited_on_stop(report.in_current_span());
         }
-        audit::start_after_pull(&self.entry.pulls, self.id().task);
+        audit::start_if_due(&self.entry.pulls, self.id().task);
         step.node
             .end_pull(&self.id().task, ending, &**step.view, step.now);
     }

@@ -51,7 +51,7 @@ impl PullIo {
         // the next. The buffer's size is `None` if the disk keeps up, and `None` is less than any
         // `Some`.
         let two_parts_fit =
-            pulls.context.store.buffer_size_if_disk_is_behind() >= Some(2 * sizes.part_bytes);
+            pulls.context.store.buffer_limit_if_disk_is_behind() >= Some(2 * sizes.part_bytes);
         // A pull tries to truncate its blob only once, so an earlier probe rules it out.
         let may_continue_in_parts = two_parts_fit
             && sizes.is_longer_than_two_parts(length)
@@ -65,7 +65,7 @@ impl PullIo {
         // other neighbours do not need this node.
         let has_holder = node
             .pull_of(&task)
-            .is_some_and(|pull| pull.holder_count() > 0);
+            .is_some_and(|pull| pull.finished_holder_count() > 0);
         // Unlike a transient blob, parts can still be shared with the neighbours.
         let should_share_parts =
             self.status.has_had_neighbours && !has_holder && request_for_parts.is_some();
@@ -82,13 +82,13 @@ impl PullIo {
             // serve it. Some member must fetch each part from the upstream. The blob is therefore
             // truncated only if the upstream is up and serves ranges.
             self.range_support_probe = Some(self.spawn(move |pulls, pull_handle| async move {
-                // `fetch_without_slot` does not wait for one of the slots that limit concurrent
+                // `fetch_without_queueing` does not wait for one of the slots that limit concurrent
                 // fetches.
                 let probe =
                     pulls
                         .context
                         .upstream
-                        .fetch_without_slot(&request_for_parts, 0..1, length);
+                        .fetch_without_queueing(&request_for_parts, 0..1, length);
                 let serves_ranges = matches!(timeout(times::TIMEOUT, probe).await, Ok(Ok(_)));
                 if serves_ranges && should_share_parts {
                     // The readers leave a truncated blob at its first missing piece, so even the

@@ -50,7 +50,7 @@ impl PullReaders {
     }
 
     /// Sets `positions` and `prefetching`, and returns the previous positions.
-    pub(super) fn replace_all(
+    pub(super) fn replace_positions(
         &mut self,
         positions: BTreeMap<ReaderId, PieceIndex>,
         prefetching: bool,
@@ -89,12 +89,12 @@ pub(super) struct OpenRun {
     /// Whether a second request for the same range has been sent, to find out whether the first one
     /// hangs. That happens if the first request gets no response while the pull has neighbours.
     /// The first request stays open meanwhile.
-    pub(super) is_retried: bool,
+    pub(super) is_request_repeated: bool,
 }
 
 impl OpenRun {
     /// Returns whether no bytes have arrived for so long that the upstream seems to have stalled.
-    pub(super) fn is_silent(&self, now: Instant) -> bool {
+    pub(super) fn is_next_byte_overdue(&self, now: Instant) -> bool {
         now >= self.received_at.unwrap_or(self.started_at) + times::GONE
     }
 }

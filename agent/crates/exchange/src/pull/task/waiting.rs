@@ -31,7 +31,7 @@ impl PullIo {
         let awaited = reader_positions.find(|piece| !stored_pieces.contains(*piece));
         // In a partial read, the pull fetches only some ranges of the blob, so the first missing
         // piece may not be needed.
-        if awaited.is_some() || downloader.is_partial_read() {
+        if awaited.is_some() || downloader.wants_only_some_pieces() {
             return awaited;
         }
         stored_pieces.missing().next()
@@ -53,7 +53,7 @@ impl PullIo {
             Wait::Peers
         } else if is_paused && downloader.is_retrying_upstream() {
             Wait::UpstreamRetry
-        } else if downloader.awaits_holders() {
+        } else if downloader.awaits_register_reply() {
             Wait::Home
         } else if is_paused || downloader.node_has_open_run() {
             // No request has failed, so a pause here comes from the home, for example while the

@@ -24,7 +24,7 @@ impl AuthorizerFixture {
         let body = darter_testing::manifest_of_layer(digest(listed), 5);
         let origin = self.manifest(client, letter);
         let repository = self.repository("a");
-        self.authorizer.record_cached_manifest(
+        self.authorizer.record_cached_manifest_blob_grants(
             &repository,
             &origin,
             digest(letter),

@@ -178,9 +178,9 @@ impl Case {
             policy: self.policy,
             has_node_identity: self.has_node_identity,
             is_for_api_root: self.is_root,
-            is_mirrored: self.is_mirrored || self.fallback.is_some(),
-            is_anonymized: id == Via,
-            is_last_resort: id == Via && self.is_last_resort,
+            uses_agent_as_mirror: self.is_mirrored || self.fallback.is_some(),
+            withholds_client_credentials: id == Via,
+            is_last_resort_route: id == Via && self.is_last_resort,
         }
     }
 

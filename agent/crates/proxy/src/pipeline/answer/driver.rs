@@ -147,9 +147,9 @@ impl FailoverDriver<'_> {
             has_node_identity: request.node_identity.is_some(),
             // The API root is a registry's `/v2/`.
             is_for_api_root: request.registry_resource() == Some(&Resource::Root),
-            is_mirrored: request.is_mirrored(),
-            is_anonymized: request.is_anonymized(),
-            is_last_resort: request.is_last_resort,
+            uses_agent_as_mirror: request.uses_agent_as_mirror(),
+            withholds_client_credentials: request.withholds_client_credentials(),
+            is_last_resort_route: request.is_last_resort_route,
         })
     }
 

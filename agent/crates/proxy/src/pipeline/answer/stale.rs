@@ -104,7 +104,7 @@ impl StaleResponder<'_> {
         let mut outcome = open_response.await?;
 
         let services = &self.adapters.services;
-        let item = request.requested_item(services.blobs.names());
+        let item = request.requested_item(services.blobs.image_names());
         let is_tag_or_branch = adapter
             .route_info()
             .is_some_and(|route| route.mutable_ref.is_some());

@@ -68,14 +68,14 @@ impl AgentConfig<'_> {
             "registries": {self.registry.to_string(): registry_settings},
         });
         merge(&mut value, self.overrides);
-        disable_public_defaults(&mut value);
+        disable_default_internet_servers(&mut value);
         value
     }
 }
 
 /// Turns off each key whose default is a server on the internet, such as huggingface.co, unless
 /// `config` sets that key.
-pub fn disable_public_defaults(config: &mut Value) {
+pub fn disable_default_internet_servers(config: &mut Value) {
     for (section, key) in [
         ("endpoints", "hf"),
         ("endpoints", "pypi"),

@@ -41,7 +41,7 @@ fn start(program: PathBuf) -> anyhow::Result<LocalCluster> {
             agent_count: 2,
             program,
             registry,
-            overrides: serde_json::Value::Null,
+            config_overrides: serde_json::Value::Null,
         },
         &subnet,
     )
@@ -125,7 +125,7 @@ async fn startup_failures_are_reported() {
             agent_count: agents,
             program,
             registry: registry.clone(),
-            overrides: serde_json::Value::Null,
+            config_overrides: serde_json::Value::Null,
         };
         let refused = LocalCluster::start(&options, &subnet).unwrap_err();
         assert_eq!(

@@ -39,7 +39,7 @@ async fn a_file_is_renamed_once_complete_and_verified() {
     sink.write("ab".into()).await.unwrap();
     assert!(!path.exists());
     sink.write("c".into()).await.unwrap();
-    assert_eq!(sink.publish().await.unwrap(), 3);
+    assert_eq!(sink.verify_and_rename().await.unwrap(), 3);
     assert_eq!(
         (
             std::fs::read(&path).unwrap(),
@@ -52,7 +52,7 @@ async fn a_file_is_renamed_once_complete_and_verified() {
     sink.begin(tag("\"2\""), Some(3)).await.unwrap();
     sink.write("abd".into()).await.unwrap();
     assert!(matches!(
-        sink.publish().await,
+        sink.verify_and_rename().await,
         Err(OutputError::WrongHashOrLength(_))
     ));
     assert_eq!(
@@ -103,7 +103,7 @@ async fn a_partial_file_is_resumed_for_the_same_url() {
     sink.resume(2).await.unwrap();
     sink.write("c".into()).await.unwrap();
     // The bytes of the first call are hashed, too.
-    assert_eq!(sink.publish().await.unwrap(), 3);
+    assert_eq!(sink.verify_and_rename().await.unwrap(), 3);
 }
 
 #[tokio::test]
@@ -122,7 +122,7 @@ async fn concurrent_calls_use_separate_partial_files() {
         tokio::task::yield_now().await;
     }
     for (sink, text) in sinks.into_iter().zip(["a", "bb", "ccc"]) {
-        sink.publish().await.unwrap();
+        sink.verify_and_rename().await.unwrap();
         assert_eq!(std::fs::read_to_string(target.path()).unwrap(), text);
     }
     assert_eq!(names(folder.path()), ["f"]);
@@ -144,7 +144,7 @@ async fn a_finished_call_removes_what_interrupted_ones_left() {
         for sink in sinks {
             leave(sink).await;
         }
-        winner.publish().await.unwrap();
+        winner.verify_and_rename().await.unwrap();
         assert_eq!(names(folder.path()), ["f"]);
     }
 }
@@ -162,7 +162,7 @@ async fn unresumable_partial_files_are_deleted() {
     let mut sink = FileSink::open(&target, "u", &[]).unwrap();
     sink.begin(tag("\"1\""), Some(u64::MAX)).await.unwrap();
     assert!(matches!(
-        sink.publish().await,
+        sink.verify_and_rename().await,
         Err(OutputError::NoSpace { .. })
     ));
     assert!(names(folder.path()).is_empty());
@@ -225,7 +225,7 @@ async fn foreign_files_are_neither_written_nor_trusted() {
         );
         sink.begin(tag("\"1\""), Some(3)).await.unwrap();
         sink.write("xyz".into()).await.unwrap();
-        sink.publish().await.unwrap();
+        sink.verify_and_rename().await.unwrap();
         assert_eq!(
             (
                 std::fs::read(target.path()).unwrap(),

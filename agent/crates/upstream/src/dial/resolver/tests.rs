@@ -288,7 +288,7 @@ async fn an_unusable_file_leaves_all_names_to_the_node() {
     let files = ["", "nameserver 127.0.0.10\nsearch corp.test\n"].map(file);
     let paths = files.iter().map(NamedTempFile::path);
     for path in paths.chain([Path::new("/no/such/file")]) {
-        let resolver = Resolver::with_cluster(path);
+        let resolver = Resolver::with_cluster_dns(path);
         assert!(resolver.resolve("localhost", 80).await.is_ok());
         let error = resolver.resolve("minio.store.svc", 80).await.unwrap_err();
         let reason = std::error::Error::source(&error).unwrap().to_string();

@@ -152,7 +152,8 @@ pub(super) async fn start_unrestricted_pod(world: &World, site: &Site) -> Result
     Ok(name)
 }
 
-/// Checks that a container cannot write to the model, and that an ephemeral container cannot either.
+/// Checks that a container cannot write to the model, and that an ephemeral container cannot
+/// either.
 pub(super) async fn check_read_only(site: &Site, pod: &str, container: &str) -> Result<()> {
     for path in [MOUNT_PATH, SUB_MOUNT_PATH] {
         check_cannot_write(site, pod, container, path).await?;
