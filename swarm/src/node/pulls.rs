@@ -426,7 +426,7 @@ impl Node {
             let is_whole = false;
             let quarters = active.pull.poll_quarters_to_gossip(is_whole);
             self.gossip_progress(task, geometry, quarters);
-            let have_run_limits_changed = self.record_upstream_sample(index, now);
+            let have_run_limits_changed = self.update_run_limit_from_measurements(index, now);
             if have_run_limits_changed || has_run_count_changed {
                 resumed_pulls.extend(self.resume_pulls_within_run_limits(now));
             }

@@ -35,7 +35,11 @@ pub(super) fn controller_key(
 impl Node {
     /// Passes the measurements of the pull at `index` to its controller. Returns whether the limit
     /// on concurrent runs may have changed.
-    pub(super) fn record_upstream_sample(&mut self, index: usize, now: Instant) -> bool {
+    pub(super) fn update_run_limit_from_measurements(
+        &mut self,
+        index: usize,
+        now: Instant,
+    ) -> bool {
         let active = &mut self.pulls[index];
         let key = controller_key(&self.concurrency_controllers, active);
         let credentials_key = active.upstream_and_credentials;

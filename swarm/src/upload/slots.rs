@@ -10,13 +10,13 @@
 //! An *evaluation* compares the upload rate with the download rate, and may change the number of
 //! slots. The *ratio* is the upload rate with all slots busy, divided by the download rate. In a
 //! large swarm, a member with a symmetric link uploads about as fast as it downloads. So a ratio of
-//! one half or less points to a slow uplink, and the member reduces its slots at once.
+//! about one half or less points to a slow uplink, and the member reduces its slots at once.
 //!
-//! A ratio above one half does not show that the uplink is fast enough: a congested uplink can cut
-//! the download rate to a third, which raises the ratio. So a member whose ratio is above one half,
-//! but still below `RATE_RATIO_MIN`, tries half the slots. It keeps that number unless the upload
-//! rate falls too far. One more slot is tried periodically, because with few slots the receivers
-//! may be the bottleneck. In this module, a *probe* is such a test of fewer or more slots.
+//! A higher ratio does not show that the uplink is fast enough: a congested uplink can cut the
+//! download rate to a third, which raises the ratio. So a member whose ratio is higher, but still
+//! below `RATE_RATIO_MIN`, tries half the slots. It keeps that number unless the upload rate falls
+//! too far. One more slot is tried periodically, because with few slots the receivers may be the
+//! bottleneck. In this module, a *probe* is such a test of fewer or more slots.
 
 use std::time::Duration;
 

@@ -1,6 +1,6 @@
-//! The configuration of `dfget`, the downloader of Dragonfly v1: `dfget.yml` and the older INI
-//! file. darter reads it when it runs as `dfget`, in place of that program. Below, *v1* means
-//! Dragonfly v1.
+//! The configuration of `dfget`, the downloader of Dragonfly v1: `dfget.yml`. darter reads that
+//! file when it runs as `dfget`, in place of that program. It only checks whether the older INI
+//! file exists. Below, *v1* means Dragonfly v1.
 //!
 //! As in v1, an unreadable file is not fatal. Its problems are returned as *notes*: messages for
 //! the user that stop nothing.

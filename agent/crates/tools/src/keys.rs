@@ -1,8 +1,8 @@
 //! `darter gen-ca` and `darter secret`: generate key material.
 //!
 //! The CA signs leaf certificates for the hosts whose TLS one node intercepts. X.509 name
-//! constraints, marked as critical, restrict the CA to those hosts. A stolen CA therefore only
-//! exposes that node's pulls from those hosts.
+//! constraints, marked as critical, restrict the CA to those hosts and their subdomains. A stolen
+//! CA therefore only exposes that node's connections to them.
 //!
 //! Clients know a CA by its name and key. If `gen-ca` has made the existing CA, and an agent would
 //! accept its files, `--overwrite` replaces the certificate but keeps the name and the key. A
@@ -72,8 +72,8 @@ pub struct GenCaArgs {
         value_parser = clap::value_parser!(u32).range(1..=CA_DAYS_MAX)
     )]
     pub days: u32,
-    /// Replace an existing CA's hosts and dates. The CA keeps its key, unless you delete ca.key
-    /// first.
+    /// Replace an existing CA's hosts and dates. A valid CA from this command keeps its key, unless
+    /// you delete ca.key first. Any other CA gets a new key.
     #[arg(long)]
     pub overwrite: bool,
 }

@@ -12,8 +12,8 @@ use tokio::time::Instant;
 /// cache is full, it evicts the least recently used entry, and that client is checked again.
 pub(crate) struct GrantCache<K: Hash + Eq, V>(LruCache<K, CachedCheck<V>>);
 
-/// The upstream's response to one check, and the time until which it is valid. Despite the name,
-/// the response may be a refusal.
+/// The upstream's response to one check, and the time until which it is valid. The response may be
+/// a refusal.
 pub(crate) struct CachedCheck<V> {
     pub(crate) value: V,
     /// For a registry, the time at which it was asked. A grant is void if the registry has refused

@@ -12,7 +12,7 @@
 //! LookingUpStale ------------------ the cluster has nothing ------------+
 //!    |                                                                  |
 //! Retrying                                                              |
-//!    | every route has failed, or the client's fallback responds        |
+//!    | every route has failed, or a fallback can resolve the tag        |
 //! LookingUpGranted -> AskingMembers     only under `allow`              |
 //!    |                                                                  |
 //! LookingUpStaleKind -> Revalidating    only for a tag or a branch      |
@@ -20,8 +20,9 @@
 //! ServingStale -------------------- nothing can be served ---> AwaitingLastAttempts
 //! ```
 //!
-//! The diagram shows the main paths. A known outage skips `LookingUpStale`. And a client whose
-//! fallback responds gets no stale response: its request ends in `AwaitingLastAttempts`.
+//! The diagram shows the main paths. A known outage skips `LookingUpStale`. A request for a tag
+//! gets no stale response if the client's fallback responds, because the client can get the current
+//! digest there. Such a request ends in `AwaitingLastAttempts`.
 //!
 //! `allow` is the value of `when_registry_down` that serves clients without a grant. The *node
 //! identity* is the cloud role behind the node's credential providers. Its grants also serve
@@ -61,7 +62,7 @@ enum Phase {
     /// a stale response, so the machine first looks for one.
     LookingUpStale,
     /// Failed attempts are repeated until every route has failed (`Failover::have_all_failed`), or
-    /// the client's fallback responds.
+    /// until a fallback responds at which the client can resolve its tag.
     Retrying,
     /// The upstream is down for this node, but other members have not confirmed that yet. A client
     /// that has a grant of its own need not wait for them, so the machine looks for a stale
@@ -435,8 +436,8 @@ impl Failover {
         }
     }
 
-    /// Returns whether no started route can get the client an authoritative response: each has a
-    /// final verdict, and the client could not resolve its tag at a fallback either.
+    /// Returns whether each started route has a final verdict. If the request is for a tag, and the
+    /// client has a fallback, that fallback must have failed too.
     fn have_all_failed(&self, upstreams: &impl UpstreamView, now: Instant) -> bool {
         let mut routes = self.routes.iter();
         routes.all(|route| route.has_failed_conclusively(upstreams, now))
