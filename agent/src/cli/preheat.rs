@@ -10,7 +10,7 @@ use darter_common::image::ImageReference;
 use darter_common::model::{self, Model};
 use darter_common::readable::{ByteSize, sanitized};
 use darter_common::terminal::{print, print_error};
-use darter_common::url::{redact, redact_passwords_in};
+use darter_common::url::{redact, redact_password};
 use darter_config::{KEPT_COPIES_MAX, host};
 use darter_exchange::command::NodeSelector;
 use darter_images::UnpackState;
@@ -486,7 +486,7 @@ fn ensure_secrets_stay_local(admin: SocketAddr, secret_labels: &[&str]) -> anyho
 fn may_have_secret_in_url(url: &str) -> bool {
     let without_fragment = url.split('#').next().unwrap_or_default();
     let requested = without_fragment.trim_end_matches('?');
-    redact(requested) != requested || redact_passwords_in(url) != url
+    redact(requested) != requested || redact_password(url) != url
 }
 
 /// Hides the secrets in a command's argument. Text with a tag or a digest is taken for an image's
@@ -495,7 +495,7 @@ fn may_have_secret_in_url(url: &str) -> bool {
 fn shown_name(text: &str) -> String {
     match text.parse::<ImageReference>() {
         Ok(image) if image.tag.is_some() || image.digest.is_some() => text.to_owned(),
-        _ => redact(redact_passwords_in(text)),
+        _ => redact(redact_password(text)),
     }
 }
 

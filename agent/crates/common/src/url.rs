@@ -37,23 +37,30 @@ pub fn redact(url: impl std::fmt::Display) -> String {
     }
 }
 
-/// Hides each `USER:PASSWORD` before an `@`, in a message that quotes invalid input. Unlike
-/// [`redact`], this needs no scheme, and allows `/`, `?` and `#` in the password.
+/// Hides `USER:PASSWORD` in a URL or an image's name that may be invalid. Unlike [`redact`], this
+/// needs no scheme, and allows any character in the password.
 #[must_use]
-pub fn redact_passwords_in(text: &str) -> String {
-    let hide = |word: &str| {
-        let start = word.find("://").map_or(0, |at| at + "://".len());
-        let (scheme, rest) = word.split_at(start);
-        match rest.rsplit_once('@') {
-            Some((before, after)) if is_user_and_password(before, after) => {
+pub fn redact_password(name: &str) -> String {
+    let start = name.find("://").map_or(0, |at| at + "://".len());
+    let (scheme, rest) = name.split_at(start);
+    match rest.rsplit_once('@') {
+        Some((before, after)) if is_user_and_password(before, after) => {
+            // If the `@` follows a `?`, the text after it may be the rest of a query.
+            if before.contains('?') {
+                format!("{scheme}{REDACTED}")
+            } else {
                 format!("{scheme}{REDACTED}@{after}")
             }
-            _ => word.to_owned(),
         }
-    };
-    text.split_inclusive([' ', '\n', '\'', '"'])
-        .map(hide)
-        .collect()
+        _ => name.to_owned(),
+    }
+}
+
+/// Applies [`redact_password`] to each word and each quoted name in a message.
+#[must_use]
+pub fn redact_passwords_in(text: &str) -> String {
+    let words = text.split_inclusive([' ', '\n', '\'', '"']);
+    words.map(redact_password).collect()
 }
 
 /// Returns whether the text before an `@` is `USER:PASSWORD`, as opposed to `HOST:PORT/PATH`, or to
@@ -128,6 +135,9 @@ mod tests {
         ] {
             assert_eq!(redact_passwords_in(text), expected);
         }
+        assert_eq!(redact_password("a:it's me@host/f"), "[redacted]@host/f");
+        let with_query = "https://a:pw@host/f?mail=b@example.org&token=t";
+        assert_eq!(redact_password(with_query), "https://[redacted]");
         for text in ["app:1@sha256:ab", "http://h:80/@scope/p", "hf://a/b@main"] {
             assert_eq!(redact_passwords_in(text), text);
         }

@@ -2,7 +2,7 @@
 //! has refused, and the logs of CI jobs would keep that text.
 
 use clap::error::{ContextKind, ContextValue, ErrorKind};
-use darter_common::url::{REDACTED, redact_passwords_in, redact_urls_in};
+use darter_common::url::{REDACTED, redact_password, redact_urls_in};
 
 /// Returns `error` without the value of `--header` or `--header-env`, and without the secrets in
 /// any other argument that it quotes.
@@ -13,6 +13,7 @@ pub fn without_secrets(mut error: clap::Error) -> clap::Error {
         .is_some_and(|option| option.to_string().starts_with("--header"));
     let quoted_argument = match error.kind() {
         ErrorKind::UnknownArgument => ContextKind::InvalidArg,
+        ErrorKind::InvalidSubcommand => ContextKind::InvalidSubcommand,
         _ => ContextKind::InvalidValue,
     };
     if let Some(ContextValue::String(text)) = error.get(quoted_argument)
@@ -21,7 +22,7 @@ pub fn without_secrets(mut error: clap::Error) -> clap::Error {
         let shown = if is_about_header && quoted_argument == ContextKind::InvalidValue {
             REDACTED.to_owned()
         } else {
-            redact_urls_in(&redact_passwords_in(text))
+            redact_urls_in(&redact_password(text))
         };
         error.insert(quoted_argument, ContextValue::String(shown));
     }

@@ -73,9 +73,12 @@ fn parse_entries(text: &str) -> Result<Vec<NetrcEntry>, UnclosedQuote> {
             in_macro = !line.is_empty();
             continue;
         }
-        // A value may stand alone on its line, and may be the word `default`.
+        // A value may begin a line, and may be the word `default`.
         let is_value = !matches!(expected, ExpectedToken::Keyword)
-            && line.trim().eq_ignore_ascii_case("default");
+            && line
+                .split_whitespace()
+                .next()
+                .is_some_and(|word| word.eq_ignore_ascii_case("default"));
         if begins_entry(line) && !is_value {
             // This line ends the entry above, even if the line is commented out, or if that entry
             // lacks its last value. After `# machine b`, a `password` on the next line must not
@@ -113,10 +116,8 @@ fn parse_entries(text: &str) -> Result<Vec<NetrcEntry>, UnclosedQuote> {
                     machine: Some(word),
                     ..NetrcEntry::default()
                 }),
-                // The first value counts. A second one probably belongs to an entry whose `machine`
-                // line is commented out in a way that `begins_entry` does not recognise.
-                (ExpectedToken::Login, Some(entry)) => _ = entry.login.get_or_insert(word),
-                (ExpectedToken::Password, Some(entry)) => _ = entry.password.get_or_insert(word),
+                (ExpectedToken::Login, Some(entry)) => entry.login = Some(word),
+                (ExpectedToken::Password, Some(entry)) => entry.password = Some(word),
                 (ExpectedToken::Login | ExpectedToken::Password | ExpectedToken::Ignored, _) => {}
             }
         }
@@ -124,8 +125,8 @@ fn parse_entries(text: &str) -> Result<Vec<NetrcEntry>, UnclosedQuote> {
     Ok(entries)
 }
 
-/// Returns whether a line is `machine HOST` or `default`, alone or followed by `login`, `password`
-/// or `account`. The line may be commented out.
+/// Returns whether a line is `machine HOST` or `default`, alone or followed by `login`, `password`,
+/// `account` or a remark such as `(old)`. The line may be commented out.
 fn begins_entry(line: &str) -> bool {
     let line = line.to_ascii_lowercase();
     let words: Vec<&str> = line
@@ -135,10 +136,10 @@ fn begins_entry(line: &str) -> bool {
         .collect();
     match words.as_slice() {
         ["machine", _, fields @ ..] | ["default", fields @ ..] => {
-            matches!(
-                fields.first(),
-                None | Some(&("login" | "password" | "account"))
-            )
+            fields.first().is_none_or(|next| {
+                let is_remark = !next.starts_with(char::is_alphanumeric);
+                is_remark || matches!(*next, "login" | "password" | "account")
+            })
         }
         _ => false,
     }
@@ -235,6 +236,7 @@ mod tests {
         }
         for above in [
             "machine a login u\n#machine b",
+            "machine a login u\n# machine b # retired",
             "machine a login u password\nmachine b",
         ] {
             let file = format!("{above}\nlogin v password w");
@@ -247,7 +249,7 @@ mod tests {
 
     #[test]
     fn a_login_named_default_does_not_give_its_password_to_all_hosts() {
-        let file = "machine a\nlogin\ndefault\npassword p";
+        let file = "machine a\nlogin\ndefault password p";
         assert_eq!(find_pair(file, "a", None), pair("default", "p"));
         assert_eq!(find_pair(file, "b", None), None);
     }
