@@ -105,6 +105,36 @@ async fn a_preheated_image_is_served_by_the_mirror_of_a_plain_registry() {
     .await;
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_preheated_image_is_served_at_the_mirror_port_of_a_plain_registry() {
+    let mut stage = Stage::start(StagePlan {
+        agents: 1,
+        layers: vec![2 * MIB],
+        tls: false,
+        overrides: json!({"registries": {"{host}": {"insecure_http": true}}}),
+        ..StagePlan::default()
+    })
+    .await;
+    let registry = stage.registry.address();
+    let listen = format!("{}:65010", stage.agent(0).addresses().proxy.ip());
+    let port = json!({"listen": listen, "remote": format!("http://{registry}")});
+    stage
+        .restart_all(|config| config["registry_mirror"] = json!({"listeners": [port]}))
+        .await;
+    let repository = stage.image.repository();
+    let tag = stage.image.tag();
+    let image = format!("{registry}/{repository}:{tag}");
+    let preheat = run(stage.agent(0), &["preheat", &image]).await;
+    assert!(preheat.status.success(), "{preheat:?}");
+    let at_port = RequestPath::To(listen.parse().unwrap(), None);
+    let path = stage.manifest_path();
+    stage.registry.stop().await;
+    wait::until("the port serves the tag", async || {
+        wire::get(&at_port, &path, &[]).await.status == StatusCode::OK
+    })
+    .await;
+}
+
 /// Sends a request as container runtimes do: without credentials, then with them after a challenge.
 async fn get(way: &RequestPath, path: &str, credentials: &str) -> (String, StatusCode, Bytes) {
     let asked = wire::get(way, path, &[]).await;

@@ -50,7 +50,7 @@ pub(super) struct TurnRequests {
 
 impl Downloader {
     /// Handles a turn from a peer. Returns the piece to take, or `None` to decline the turn. The
-    /// caller reports the download's result with [`Self::handle_pieces`] or
+    /// caller reports the download's result with [`Self::handle_stored_pieces`] or
     /// [`Self::handle_batch_failed`].
     ///
     /// `has_slot` is whether [`crate::download_slots`] has a free slot. If it has none, the pull

@@ -81,6 +81,8 @@ pub(crate) struct RequestIdentifier {
     /// The trusted registries: those that are listed or mirrored, those whose TLS is intercepted,
     /// and the hosts to which rules redirect.
     trusted_registries: Vec<HostPattern>,
+    /// The upstreams that have a mirror port of their own.
+    mirror_port_upstreams: Vec<HostPattern>,
     /// Decrypts the credentials that the agent has encrypted (*sealed*) into a URL for a client.
     sealed_urls: SealedUrls,
     /// The keys of the agent's realm. They also decrypt the node's sealed registry passwords.
@@ -118,6 +120,7 @@ impl RequestIdentifier {
             endpoints,
             s3: settings.s3.clone(),
             trusted_registries,
+            mirror_port_upstreams: settings.mirror_port_upstreams.clone(),
             sealed_urls: SealedUrls::new(settings.sealed_url_key),
             realm_keys,
             outage_policies: settings.when_registry_down.clone(),
@@ -129,10 +132,35 @@ impl RequestIdentifier {
     /// Returns whether the server is in the configuration. Any client may reach such a server
     /// through the agent, even from another machine.
     pub(crate) fn is_configured(&self, server: &Server) -> bool {
-        let is_allowed = |pattern: &HostPattern| server.is_allowed_by(pattern);
-        let mut port_upstreams = self.mirror.port_upstreams().iter();
-        self.trusted_registries.iter().any(is_allowed)
-            || port_upstreams.any(|upstream| is_allowed(&upstream.address().into()))
+        let mut patterns = self
+            .trusted_registries
+            .iter()
+            .chain(&self.mirror_port_upstreams);
+        patterns.any(|pattern| server.is_allowed_by(pattern))
+    }
+
+    /// Returns the server that the requests at a mirror port name, given the port's `remote`.
+    ///
+    /// Facts are stored by scheme and host. An image's name has no scheme, so containerd and
+    /// preheats name a registry with `https`, even if `insecure_http` then turns that into plain
+    /// HTTP. The port uses the same name if it leads to the same server. In an outage, its clients
+    /// then find the facts of those other pulls.
+    pub(crate) fn registry_of_mirror_port(&self, remote: Server) -> Option<Server> {
+        let configured = mirror::api_server(remote).ok()?;
+        let with_https = Server::https(&configured.authority()).ok()?.url("/")?;
+        let as_others_name_it = self
+            .mirror
+            .with_remote_scheme(&with_https)
+            .unwrap_or(with_https);
+        let configured_url = configured.url("/")?;
+        if self
+            .upstream
+            .is_same_server(&as_others_name_it, &configured_url)
+        {
+            Server::from_url(&as_others_name_it).ok()
+        } else {
+            Some(configured)
+        }
     }
 
     /// Returns whether the configuration has a registry at this server and path prefix, which is

@@ -59,7 +59,6 @@ use crate::clients::{self, is_loopback};
 use crate::hijack::TlsInterceptor;
 use crate::hub::saved::HubDocuments;
 use crate::identify::inbound::Inbound;
-use crate::identify::mirror::api_server;
 use crate::open::SWARM_FILE_BYTES_MIN;
 use crate::outcome::{Failure, Refusal, Reply};
 use crate::pipeline::{Pipeline, unidentified_item};
@@ -279,14 +278,14 @@ impl Proxy {
         respond::failure_response(url.host().unwrap_or_default(), failure, metrics)
     }
 
-    /// If `url` is at a registry that the agent mirrors by default or on a port of its own, returns
-    /// `url` with the scheme that is configured for that registry. An image's name has no scheme,
-    /// and the cluster treats HTTP and HTTPS as two registries, so a preheat must use the same
-    /// scheme as the mirror's clients.
+    /// If `url` is at the registry that the agent mirrors by default, returns `url` with the scheme
+    /// that is configured for that registry. An image's name has no scheme, and the cluster treats
+    /// HTTP and HTTPS as two registries, so a preheat must use the same scheme as the mirror's
+    /// clients.
     #[must_use]
     pub fn with_mirror_scheme(&self, url: Uri) -> Uri {
         let mirror = &self.pipeline.identifier.mirror;
-        mirror.with_configured_scheme(&url).unwrap_or(url)
+        mirror.with_remote_scheme(&url).unwrap_or(url)
     }
 
     /// Makes the cluster forget the tag of an image such as `registry.example.org/team/app:1.2`, so
@@ -311,8 +310,9 @@ impl Proxy {
                 endpoints_only: matches!(kind, ListenerKind::Endpoints),
                 is_pass_through_mode: matches!(kind, ListenerKind::PassThrough),
                 mirror_port_registry: match kind {
-                    // `api_server` replaces `docker.io` with the host of Docker Hub's API.
-                    ListenerKind::Mirror(registry) => api_server(registry).ok(),
+                    ListenerKind::Mirror(remote) => {
+                        self.pipeline.identifier.registry_of_mirror_port(remote)
+                    }
                     _ => None,
                 },
                 ..Inbound::default()

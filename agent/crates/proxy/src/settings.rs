@@ -48,6 +48,9 @@ pub struct ProxySettings {
     /// content of these registries, of the mirrored and intercepted hosts, and of the hosts to
     /// which `rules` redirect.
     pub trusted_registries: Vec<HostPattern>,
+    /// The upstreams that the agent mirrors on a port of their own (`registry_mirror.listeners`).
+    /// They may be plain file servers, so they are not trusted as registries.
+    pub mirror_port_upstreams: Vec<HostPattern>,
     /// The outage policy. Under `deny`, the agent need not recognise clients in an outage, so they
     /// fetch their tokens from the registry's own token service, and not through the agent.
     pub when_registry_down: PerRegistry<WhenRegistryDown>,
@@ -223,7 +226,6 @@ pub fn proxy(config: &Config) -> anyhow::Result<ProxySettings> {
         mirror: MirrorSettings {
             remote: mirror.remote.as_ref().map(ToString::to_string),
             is_remote_explicit: config.is_set_explicitly("registry_mirror.remote"),
-            port_upstreams: mirror_port_servers.collect::<Result<_, _>>()?,
             bypasses_swarm: mirror.direct,
             accepted_host_names: HostNames::new(&config.node.name, &config.node.host_names),
             via: registries_with_aliases(config)
@@ -273,6 +275,9 @@ pub fn proxy(config: &Config) -> anyhow::Result<ProxySettings> {
             .into_iter()
             .map(|(host, _)| host.into())
             .collect(),
+        mirror_port_upstreams: mirror_port_servers
+            .map(|remote| Ok(remote?.address().into()))
+            .collect::<anyhow::Result<_>>()?,
     })
 }
 
@@ -383,13 +388,11 @@ mod tests {
         let text = "registry_mirror: {listeners: [{listen: '127.0.0.1:65002', remote: 'https://quay.io'}, \
              {listen: '127.0.0.1:65003', remote: 'http://10.0.0.1:5000'}, {listen: \
              '127.0.0.1:65004', remote: 'https://docker.io'}]}";
-        let upstreams = proxy(&parse(text).unwrap()).unwrap().mirror.port_upstreams;
+        let upstreams = proxy(&parse(text).unwrap()).unwrap().mirror_port_upstreams;
         let allows = |address| {
-            upstreams.iter().any(|upstream| {
-                Server::https(address)
-                    .unwrap()
-                    .is_allowed_by(&upstream.address().into())
-            })
+            upstreams
+                .iter()
+                .any(|host| Server::https(address).unwrap().is_allowed_by(host))
         };
         assert!(
             ["quay.io:443", "10.0.0.1:5000", "registry-1.docker.io:443"]

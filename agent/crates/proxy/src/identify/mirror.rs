@@ -24,9 +24,6 @@ pub struct MirrorSettings {
     /// which uses mirrors only for Docker Hub. Other clients may mean any registry, and would leak
     /// that registry's credentials to Docker Hub.
     pub is_remote_explicit: bool,
-    /// The upstreams that the agent mirrors on a port of their own (`registry_mirror.listeners`).
-    /// They may be plain file servers, so they are not trusted as registries.
-    pub port_upstreams: Vec<Server>,
     /// Whether the mirror's requests for blobs are forwarded to the registry, without the swarm.
     pub bypasses_swarm: bool,
     /// Patterns for registries, each with the URL of the pull-through cache to ask in that
@@ -66,8 +63,6 @@ pub(crate) struct Mirror {
     /// The registry for requests that name none.
     remote: Option<Server>,
     is_remote_explicit: bool,
-    /// The upstreams that have a mirror port of their own.
-    port_upstreams: Vec<Server>,
     via: Vec<ViaRegistry>,
 }
 
@@ -102,7 +97,6 @@ impl Mirror {
         Ok(Self {
             remote: remote.transpose()?,
             is_remote_explicit: settings.is_remote_explicit,
-            port_upstreams: settings.port_upstreams.clone(),
             via: via.collect::<Result<_, ServerError>>()?,
         })
     }
@@ -125,25 +119,15 @@ impl Mirror {
         })
     }
 
-    /// Returns the upstreams that have a mirror port of their own.
-    pub(super) fn port_upstreams(&self) -> &[Server] {
-        &self.port_upstreams
-    }
-
-    /// Returns `url` with the scheme that the mirror's settings give for its host and port, or
-    /// `None` if they give none.
-    pub(crate) fn with_configured_scheme(&self, url: &Uri) -> Option<Uri> {
-        let server = self.configured_server(&Server::from_url(url).ok()?)?;
-        server.url(url.path_and_query()?.as_str())
-    }
-
-    /// Returns `remote` or the upstream of a mirror port, if it has the host and port of `named`.
-    /// The cluster treats HTTP and HTTPS as two registries. A request that names no scheme must
-    /// therefore use the configured one, or it would not find the facts of the other requests in an
-    /// outage.
-    fn configured_server(&self, named: &Server) -> Option<&Server> {
-        let mut servers = self.remote.iter().chain(&self.port_upstreams);
-        servers.find(|server| server.address() == named.address())
+    /// Returns `url` with the scheme of `remote`, or `None` unless the two have the same host and
+    /// port.
+    pub(crate) fn with_remote_scheme(&self, url: &Uri) -> Option<Uri> {
+        let address = Server::from_url(url).ok()?.address();
+        let remote = self
+            .remote
+            .as_ref()
+            .filter(|remote| remote.address() == address)?;
+        remote.url(url.path_and_query()?.as_str())
     }
 
     /// Returns whether the server to mirror is given by the request's `ns` parameter or by an
@@ -227,9 +211,10 @@ impl Mirror {
         })
     }
 
-    /// Returns the server for the value of an `ns` parameter. If the mirror's settings have that
-    /// registry, its configured scheme applies. For a client that treats its mirror as Docker Hub,
-    /// as Docker and BuildKit do, an explicit `remote` also replaces Docker Hub (`docker.io`).
+    /// Returns the server for the value of an `ns` parameter. If the value names the same registry
+    /// as `remote`, this returns `remote`, so that its configured scheme applies. For a client that
+    /// treats its mirror as Docker Hub, as Docker and BuildKit do, an explicit `remote` also
+    /// replaces Docker Hub (`docker.io`).
     fn registry_for_namespace(
         &self,
         namespace: &str,
@@ -246,13 +231,13 @@ impl Mirror {
                 .iter()
                 .any(|via| named.matches(&via.replaced_registry));
         // `DOCKER_HUB_HOSTS` has all names of Docker Hub, and `docker.io` is the first.
-        let serves_named_docker_hub = |remote: &&Server| {
-            named.host() == DOCKER_HUB_HOSTS[0]
-                && (remote_replaces_docker_hub || DOCKER_HUB_HOSTS.contains(&remote.host()))
+        let serves_named_registry = |remote: &&Server| {
+            remote.address() == named.address()
+                || named.host() == DOCKER_HUB_HOSTS[0]
+                    && (remote_replaces_docker_hub || DOCKER_HUB_HOSTS.contains(&remote.host()))
         };
-        let remote_for_docker_hub = self.remote.as_ref().filter(serves_named_docker_hub);
-        let configured = remote_for_docker_hub.or_else(|| self.configured_server(&named));
-        configured.cloned().or_else(|| api_server(named).ok())
+        let remote = self.remote.as_ref().filter(serves_named_registry).cloned();
+        remote.or_else(|| api_server(named).ok())
     }
 }
 
@@ -326,7 +311,6 @@ mod tests {
         Mirror::new(&MirrorSettings {
             remote: Some(remote.into()),
             is_remote_explicit,
-            port_upstreams: vec!["http://ported.example:5000".parse().unwrap()],
             bypasses_swarm: false,
             via,
             accepted_host_names: HostNames::default(),
@@ -342,18 +326,6 @@ mod tests {
             Quirks::from_headers(&headers),
             port_registry,
         )
-    }
-
-    #[test]
-    fn containerd_and_preheats_use_the_scheme_of_a_registrys_mirror_port() {
-        let mirror = mirror("https://index.docker.io", REMOTE_IS_DEFAULT, &[]);
-        let at_port = "http://ported.example:5000/v2/";
-        let with_ns = ask(&mirror, CONTAINERD, "/v2/?ns=ported.example:5000").unwrap();
-        assert_eq!(with_ns.contacted_url, at_port);
-        let of_preheat = "https://ported.example:5000/v2/".parse().unwrap();
-        assert_eq!(mirror.with_configured_scheme(&of_preheat).unwrap(), at_port);
-        let other_port = ask(&mirror, CONTAINERD, "/v2/?ns=ported.example").unwrap();
-        assert_eq!(other_port.contacted_url, "https://ported.example/v2/");
     }
 
     #[test]

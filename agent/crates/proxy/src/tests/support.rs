@@ -76,7 +76,6 @@ pub(super) fn mirror_of(registry: String) -> ProxySettings {
         mirror: MirrorSettings {
             remote: Some(registry),
             is_remote_explicit: true,
-            port_upstreams: Vec::new(),
             bypasses_swarm: false,
             via: Vec::new(),
             accepted_host_names: HostNames::default(),
@@ -88,6 +87,7 @@ pub(super) fn mirror_of(registry: String) -> ProxySettings {
         rules: Vec::new(),
         hijack: None,
         trusted_registries: Vec::new(),
+        mirror_port_upstreams: Vec::new(),
         when_registry_down: WhenRegistryDown::Seen.into(),
         credentials_ttl: Some(CREDENTIALS_TTL),
         credential_providers: None,
