@@ -6,9 +6,10 @@
 //!
 //! - `api` sends requests and classifies their failures, and `types` describes the responses.
 //! - `follow` runs the list-and-watch loop, and `objects` holds the addresses that it has found.
-//! - `node` reads the labels of the agent's own node, and removes its startup taint.
-//! - `rollout` waits for a DaemonSet whose pods do a job once on each node, and then deletes the
-//!   DaemonSet.
+//! - `node` reads the labels of the agent's own node, such as the one with the key `ZONE`, and
+//!   removes the node's startup taint.
+//! - `rollout` has `finish`, which waits for a DaemonSet whose pods do a job once on each node, and
+//!   then deletes the DaemonSet. `finish_and_count` also returns the number of those nodes.
 //! - `namespace` reads objects in the namespace of the agent's own pod, and creates warning events
 //!   there. `pod` interprets a pod's status.
 //!

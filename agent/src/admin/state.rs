@@ -96,8 +96,8 @@ pub struct AdminState {
     /// without the agent, so the health check for those pulls is then more lenient. This is set if
     /// `cache.runtime_socket` is configured, because that setting lets the agent find such images.
     pub expects_unpulled_images: bool,
-    /// The size thresholds. They decide whether a blob that is larger than the cache can still be
-    /// shared, in parts.
+    /// The agent's thresholds for blob sizes, and the limits of its tables. A health check needs
+    /// them to tell whether a blob that is larger than the cache can still be shared, in parts.
     pub size_thresholds: Sizes,
     /// The trusted registries, which are the keys of the configuration's section `registries`.
     pub trusted_registries: Vec<HostPort>,

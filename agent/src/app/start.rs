@@ -581,10 +581,11 @@ impl Backend {
             );
             self.tasks.spawn_until_stop_peers(seeding);
         }
+        let bootstrap_addresses = discovery.seeds.clone();
         self.tasks.spawn_until_stop_peers(become_ready(
             readiness,
             discovery.first_round.clone(),
-            discovery.seeds.clone(),
+            bootstrap_addresses,
             remove_startup_taint,
             BlobReporter {
                 gossip,
@@ -602,7 +603,8 @@ impl Backend {
 
 /// Marks the agent as ready once discovery has had its first answers and the agent has joined the
 /// cluster, or these waits have timed out. Then removes the startup taint, and starts to tell the
-/// homes of this node's blobs that this node has them.
+/// homes of this node's blobs that this node has them. It also starts to import the runtime's blobs
+/// into the cache one by one, without waiting for a peer to need them.
 async fn become_ready(
     readiness: Readiness,
     mut is_first_discovery_over: watch::Receiver<bool>,

@@ -187,8 +187,9 @@ impl FactStore {
         join_all(fetches).await;
     }
 
-    /// Fetches what the scope's homes know about a subject. Unlike [`Self::fetch`], this never asks
-    /// the rest of the cluster, so it is cheap enough to use while the upstream works.
+    /// Fetches what the scope's homes know about a subject, and sends them this node's fact about
+    /// it. Unlike [`Self::fetch`], this never asks the rest of the cluster, so it is cheap enough
+    /// to use while the upstream works.
     pub async fn fetch_from_homes(&self, scope: &Scope, subject: Subject) {
         self.exchange.compare_with_homes(scope, subject).await;
     }

@@ -178,8 +178,8 @@ impl Authorizer {
         let check = async {
             let access_result =
                 Box::pin(self.query_registry(request, &principal, &query, listed_length)).await;
-            // A result that is about this one request is not shared, so the clients that wait for
-            // it send their own requests.
+            // A refusal such as a 400 is about this one request, and not about the client's access.
+            // It is neither cached nor shared, so the clients that wait send their own requests.
             if access_result.refuses_only_this_request()
                 || refuses_anonymous_token(request, &access_result)
             {
@@ -336,6 +336,7 @@ impl Authorizer {
         // the time at which it was issued, if that time is known.
         let proved_at = WallTime::from_instant(principal.access_proved_at(requested_at));
         let scheme = principal.scheme();
+        // This has an effect only if the client has sent a token that it fetched through the agent.
         self.issued_tokens
             .record_accepted(repository, principal.credential);
         if !repository.allows_stale() {
@@ -348,7 +349,7 @@ impl Authorizer {
         let image_digest = image_digest
             .filter(|_| !matches!(principal.proof, IdentityProof::TokenFetchedElsewhere { .. }));
         // Until the client has proved that it may read blobs (see `blob_grants`), its grant covers
-        // only manifests.
+        // only one class of the repository's content: the manifests.
         let grant_restriction = needs_blob_check.then(|| MANIFESTS_ONLY_CLASS.to_owned());
         let image_digest = image_digest.filter(|_| !needs_blob_check);
         outage_grants.record_grant(
@@ -384,6 +385,8 @@ impl Authorizer {
     }
 
     /// Revokes these clients' grants on this node, and their access during an outage on all nodes.
+    /// An `OutageIdentity` usually stays the same when a client gets a new token, so this covers
+    /// the grants of all tokens that the agent has traced to the same credentials.
     pub(crate) async fn revoke(&self, repository: &Repository, identities: &[OutageIdentity]) {
         // The aliases are this repository under each URL scheme and host by which its registry is
         // known.

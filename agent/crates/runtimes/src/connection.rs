@@ -20,7 +20,6 @@ use tokio::time::{Instant, sleep};
 
 use self::api::{CriDisabled, RuntimeApi};
 use self::observer::Observer;
-use super::args::RuntimeKind;
 use super::names::registry_name;
 use super::problem::{
     Condition, ConnectionEvidence, LikelyCause, Problem, UNNAMED_TEST_REGISTRY, registry_label,
@@ -155,7 +154,8 @@ fn hosts_to_test(setup: &RuntimeSetup<'_>, plan: &RuntimePlan) -> Vec<HostPort> 
     // In an image's name, a runtime reads a host without a dot or a port as a user name at Docker
     // Hub, unless it is `localhost`. So no image can name such a host, and it cannot be tested.
     hosts.retain(|host| registry_name(host).contains(['.', ':']) || host.host == "localhost");
-    // One made-up host stands for all registries that `setup.registries` does not list.
+    // One made-up host stands for all registries that `setup.registries` does not list. The
+    // plan skips them, even if they were asked for, if the runtime's settings stand in the way.
     if setup.includes_unnamed_registries && !plan.skips_unnamed_registries {
         hosts.push(unnamed_test_host());
     }
@@ -199,6 +199,7 @@ async fn run_test(
             NoTestReason::NoResponse(error)
         }
     };
+    // The check of docker also returns the output of `docker info`. Other runtimes return `None`.
     let docker_info = api
         .check_accepts_pulls()
         .await
@@ -224,7 +225,7 @@ async fn run_test(
         // image. So `Observer::finish` makes it forget those responses, and no further 401 may
         // follow. Runtimes other than containerd go on to send requests that may get one, so the
         // test waits for their pulls to end.
-        let may_cancel_pulls = have_all_arrived && setup.args.runtime == RuntimeKind::Containerd;
+        let may_cancel_pulls = have_all_arrived && setup.runtime() == Runtime::Containerd;
         if may_cancel_pulls || pulls.is_empty() || Instant::now() > deadline {
             break requested_registries;
         }

@@ -153,12 +153,14 @@ fn plan_mirror_files(
             });
         }
         if setup.includes_unnamed_registries {
-            let label = if setup.registries.is_empty() {
+            let name_in_messages = if setup.registries.is_empty() {
                 ALL_REGISTRIES_LABEL
             } else {
                 UNNAMED_REGISTRIES_LABEL
             };
-            plan.add_or_refuse_registry(setup, label, |plan| unnamed::plan(setup, &lookup, plan));
+            plan.add_or_refuse_registry(setup, name_in_messages, |plan| {
+                unnamed::plan(setup, &lookup, plan)
+            });
         }
     }
     // At its start, a distribution such as k3s rewrites its generated files, and so undoes edits.
@@ -180,6 +182,7 @@ fn plan_mirror_files(
     // this problem for the registries that fail the test.
     plan.likely_test_failure_causes
         .extend(lookup.problem.map(LikelyCause::for_all_registries));
+    // These tell the operator what to do so that the files take effect.
     plan.next_steps = lookup.next_steps;
     Ok(plan)
 }

@@ -133,8 +133,8 @@ impl Accounts {
         self.with_session(key, |session| session.accepted = None);
     }
 
-    /// Returns the lockout of a stored password. A new lockout lasts `duration` after each refusal,
-    /// and an existing one keeps its own duration.
+    /// Returns the record of a stored password's refusals. Each refusal that is added to it locks
+    /// the password out for `duration`. If the record exists already, `duration` is ignored.
     pub(crate) fn get_or_create_lockout(
         &self,
         registry: &Server,

@@ -327,21 +327,18 @@ impl GossipLoop {
             return;
         }
         // Discovery may find this node's own address, for example in a list that all nodes share.
-        // `named` returns such addresses first, and then the other bootstrap addresses. The order
-        // matters: the first reachable one decides, unless the route to any of them starts at the
-        // current address.
-        let bootstrap_ips = self
-            .bootstrap_addresses
-            .named()
+        // That address is preferred, because the other nodes find this node under it.
+        let own_then_other_addresses = self.bootstrap_addresses.named();
+        let bootstrap_ips = own_then_other_addresses
             .into_iter()
             .map(|address| address.ip().to_canonical());
         let targets = bootstrap_ips
             .filter(|ip| ip.is_ipv4() || self.bound_address.is_ipv6())
             .take(ROUTE_LOOKUPS_MAX);
         let current = self.membership.me().gossip_address.ip();
-        if let Some(ip) =
-            join_status::better_address(current, targets.filter_map(route::routable_source_address))
-        {
+        let local_ips = targets.filter_map(route::routable_source_address);
+        // The first of `local_ips` replaces `current`, unless `current` is among them.
+        if let Some(ip) = join_status::better_address(current, local_ips) {
             tracing::info!(
                 %ip,
                 instead_of = %current,
@@ -389,6 +386,7 @@ impl GossipLoop {
             DropReason::OtherCluster(_) => metrics::DatagramDropReason::OtherCluster,
             DropReason::Forged => metrics::DatagramDropReason::Forged,
             DropReason::Replayed => metrics::DatagramDropReason::Replayed,
+            // The limit is, for example, the one on the number of members.
             DropReason::LimitReached => metrics::DatagramDropReason::Full,
         });
         if let DropReason::OtherCluster(_) = reason {

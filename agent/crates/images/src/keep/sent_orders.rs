@@ -54,7 +54,8 @@ impl SentKeepOrders {
         images.retain(|image| {
             let times = times_by_repository.get(image.name.qualified_repository());
             let times = times.map_or(&[][..], Vec::as_slice);
-            // A rule keeps only a repository's latest images, so older ones get no order.
+            // A rule keeps only a repository's latest images. The first image beyond that limit
+            // still gets an order, but older ones get none.
             let is_too_old = times
                 .get(IMAGES_PER_RULE_MAX)
                 .is_some_and(|time| image.named_at < *time);

@@ -39,7 +39,8 @@ impl RegistryStats {
         self.blobs.values().map(|blob| blob.gets).sum()
     }
 
-    /// Returns the number of blob GETs that were aborted or are still running.
+    /// Returns the number of GETs in [`BlobStats::served`], over all blobs, that were aborted or
+    /// are still running.
     #[must_use]
     pub fn unfinished_blob_gets(&self) -> u64 {
         let served = self.blobs.values().flat_map(|blob| &blob.served);
