@@ -64,9 +64,9 @@ const SUCCESS_TTL: Duration = Duration::from_secs(60);
 /// The timeout for a preheat, longer than any image takes.
 pub(crate) const PREHEAT_TIMEOUT: Duration = Duration::from_secs(6 * 3600);
 
-/// The error of a preheat that has ended because its agent stopped. `darter preheat` recognises
-/// this text, which is the same in every release. A cancelled preheat ends with it too, but is
-/// forgotten, so the text then shows only in the log.
+/// The error of a preheat that was stopped, because its agent is stopping or because it was
+/// cancelled. A cancelled preheat is forgotten, so in a status this text always means that the
+/// agent is stopping. `darter preheat` recognises the text, which is the same in every release.
 pub const AGENT_STOPPED_MESSAGE: &str = "it was stopped";
 
 /// The end of the error message with which the API answers a query for a cancelled preheat. It
@@ -200,7 +200,7 @@ impl Preheats {
         }
         let unfinished = records.iter().filter(|(_, record)| record.ended.is_none());
         let unfinished = unfinished.map(|(_, record)| {
-            // `progress.unpack` has an entry per node, but only once the preheat begins to unpack.
+            // The list of the nodes' progress is empty until the preheat begins to unpack.
             let is_unpacking = !lock(&record.progress.unpack).is_empty();
             (&*record.content_id, is_unpacking)
         });

@@ -19,8 +19,9 @@ use crate::times;
 /// delay is below 5 s, because some clients give up after that long without a response.
 pub const HEADERS_DELAY_MAX: Duration = Duration::from_secs(4);
 
-/// How long a pull whose upstream fails waits for a home to name holders. It is shorter than
-/// [`HEADERS_DELAY_MAX`], so the client can still get the upstream's status afterwards.
+/// How long after its start a pull whose upstream fails still waits for a home to name holders. It
+/// is shorter than [`HEADERS_DELAY_MAX`], so the client can still get the upstream's status
+/// afterwards.
 const HOME_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A pull gives up after this long without bytes from the upstream or a piece from a peer.
@@ -90,8 +91,8 @@ impl ErrorClass {
     fn weight(self) -> u32 {
         match self {
             _ if self.pause().is_some_and(|pause| pause > PAUSE_WAITED_MAX) => FAILURES_MAX,
-            // A short rate limit is no reason for the pull to give up, even if a client that has
-            // received nothing is given the 429 meanwhile (see the module's comment).
+            // Short rate limits are bounded by their duration instead of their number: see
+            // `mark_failing_if_long_pause`, and `is_paused_too_long` in `poll_give_up`.
             Self::Limited(_) => 0,
             _ => 1,
         }
@@ -113,8 +114,8 @@ pub(crate) struct PullState<'a> {
     pub(crate) conditions: PullConditions,
     pub(crate) stored_piece_count: u32,
     /// Whether the pull has a reason of its own not to fetch: it has all pieces that are wanted at
-    /// present, it has recently waited behind this node's other pulls, or it is a prefetch that is
-    /// suspended during a rate limit.
+    /// present, it has recently waited for a peer or a download slot that another pull of this node
+    /// was using, or it is a prefetch that is suspended during a rate limit.
     pub(crate) has_reason_not_to_fetch: bool,
     /// Whether bytes from the upstream are arriving.
     pub(crate) is_receiving_from_upstream: bool,
@@ -150,7 +151,8 @@ pub(crate) struct RetryPolicy {
     /// Failed requests since the upstream last delivered. They lengthen the backoff.
     consecutive_failures: u32,
     /// The sum of the `ErrorClass::weight` of the failures since the last piece from the upstream
-    /// or a peer.
+    /// or a peer. A failure counts at most once if the next request has other credentials, and
+    /// `mark_failing_if_long_pause` may raise the sum to `FAILURES_MAX`.
     weighted_failures: u32,
     is_refused: bool,
     retry_at: Option<Instant>,
@@ -207,8 +209,9 @@ impl RetryPolicy {
         }
     }
 
-    /// Counts the upstream as failing if `pause` would last until about [`HEADERS_DELAY_MAX`].
-    /// After that, the client could no longer be given the upstream's own status.
+    /// Counts the upstream as failing if `pause` would last until the headers are nearly due, which
+    /// is [`HEADERS_DELAY_MAX`] after the pull's start. After that, the client could no longer be
+    /// given the upstream's own status.
     pub(crate) fn mark_failing_if_long_pause(&mut self, pause: Duration, now: Instant) {
         let headers_deadline = self.started_at + HEADERS_DELAY_MAX;
         let margin = times::BACKOFF;
@@ -250,8 +253,9 @@ impl RetryPolicy {
         self.is_refused || self.weighted_failures >= FAILURES_MAX
     }
 
-    /// Returns whether the pull is waiting out a rate limit, and has run long enough to know of any
-    /// other members that began to pull the blob at the same time.
+    /// Returns whether the pull is waiting out a rate limit. It returns `false` until the pull has
+    /// run long enough to know of other members that began to pull the blob at the same time,
+    /// because those may deliver it.
     pub(crate) fn waits_for_rate_limit(&self, now: Instant) -> bool {
         let age_min = times::SIGN_OF_LIFE;
         self.is_rate_limited
@@ -294,13 +298,13 @@ impl RetryPolicy {
             return Some(GiveUpReason::Refused);
         }
 
-        let may_be_offered = || awaits_home || (pull.is_wanted_piece_offered)();
+        let peer_may_deliver = || awaits_home || (pull.is_wanted_piece_offered)();
         // If the upstream keeps failing, a pull with little to lose gives up early. That is a pull
         // that has no piece at all, or has moved no bytes. It waits for peers for at most
         // `PAUSE_WAITED_MAX`.
         let fails_with_little_to_lose = self.weighted_failures >= FAILURES_MAX
             && (pull.stored_piece_count == 0 || has_moved_no_bytes)
-            && (stalled_for >= PAUSE_WAITED_MAX || has_moved_no_bytes && !may_be_offered());
+            && (stalled_for >= PAUSE_WAITED_MAX || has_moved_no_bytes && !peer_may_deliver());
         // The upstream has asked for one pause after another.
         let total_pause_max = productive_time.clamp(PAUSE_WAITED_MAX * 2, STALL_TIMEOUT);
         let is_paused_too_long = self
@@ -314,7 +318,7 @@ impl RetryPolicy {
             && !pull.conditions.has_client_received_bytes
             && now < self.started_at + HEADERS_DELAY_MAX
             && self.retry_at.is_some_and(|at| at > now + PAUSE_WAITED_MAX)
-            && !may_be_offered();
+            && !peer_may_deliver();
         let gives_up =
             fails_with_little_to_lose || is_paused_too_long || is_stalled || faces_long_pause;
         gives_up.then_some(GiveUpReason::Unavailable)
@@ -448,11 +452,11 @@ mod tests {
             };
             policy.poll_give_up(&pull, start + after).is_some()
         };
-        // `times::GONE` is shorter than `HOME_TIMEOUT`.
+        let before_home_timeout = times::GONE;
         let home_awaited = true;
         let home_answered = false;
-        assert!(!gives_up(home_awaited, times::GONE));
-        assert!(gives_up(home_answered, times::GONE));
+        assert!(!gives_up(home_awaited, before_home_timeout));
+        assert!(gives_up(home_answered, before_home_timeout));
         assert!(gives_up(home_awaited, HEADERS_DELAY_MAX - times::PULSE));
     }
 

@@ -159,7 +159,8 @@ impl<T: Tracker> Suite<'_, T> {
 
     /// Reports that the member has `pieces`, which it may have fetched under `lease`. Returns the
     /// state of that lease for this member, which is also `Over` if the lease is another member's.
-    /// The report asks for no `pause` of the upstream.
+    /// The report does not `release` the rest of the lease, and asks for no `pause` of the
+    /// upstream.
     async fn report(
         &self,
         member: usize,
@@ -267,7 +268,7 @@ impl<T: Tracker> Suite<'_, T> {
             self.report(0, task, Some(first), vec![]).await? == LeaseState::Held,
             "an empty report renews a lease",
         )?;
-        // The lease goes on for member 0, which holds it.
+        // Member 1 is told `Over` because the lease is not its own. That does not end the lease.
         ensure(
             self.report(1, task, Some(first), vec![]).await? == LeaseState::Over,
             "only the member that has a lease can renew it",
@@ -357,6 +358,7 @@ impl<T: Tracker> Suite<'_, T> {
             .report_error(self.subjects.home, request)
             .await;
         outcome.map_err(|error| error.to_string())?;
+        // The only holder has failed to deliver, so member 1 has to fetch from the upstream.
         let lease = self.expect_lease(1, task).await?;
         ensure(
             lease.pieces.count > 0,

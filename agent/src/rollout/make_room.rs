@@ -1,9 +1,10 @@
 //! Lets a rollout proceed on a *full* node, which lacks the resources for a second agent pod.
 //!
-//! With `maxSurge`, the new pod starts beside the old one. The new pod, called the *successor*,
-//! evicts no other pod, because its PriorityClass forbids preemption. So on a full node it stays
-//! pending and holds up the rollout. The old agent then fails its readiness probe on purpose. The
-//! DaemonSet controller deletes an unready old pod, and the new one gets its place.
+//! With `maxSurge`, the new pod starts beside the old one. The new pod is called the *successor*,
+//! like the agent that it will run. It evicts no other pod, because its PriorityClass forbids
+//! preemption. So on a full node it stays pending and holds up the rollout. The old agent then
+//! fails its readiness probe on purpose. The DaemonSet controller deletes an unready old pod, and
+//! the new one gets its place.
 //!
 //! Between the two pods the node has no agent for some seconds, so the old agent waits until its
 //! clients are idle.
@@ -22,7 +23,8 @@ use crate::admin::AdminState;
 /// How long the agent must have been without a client's transfer before it makes room.
 const IDLE_MIN: Duration = Duration::from_secs(30);
 
-/// The shortest time between two checks. The kubelet needs 15 s to see that a pod is unready.
+/// The shortest time between two checks. A decision to make room must last until the kubelet sees
+/// it, which takes three failed readiness probes, 5 s apart.
 const INTERVAL_MIN: Duration = Duration::from_secs(20);
 
 /// The time between two checks grows by this much per peer. All agents together thus make about
@@ -115,8 +117,8 @@ fn is_starting_elsewhere(successor: &Pod, pods: &[Pod], now: SystemTime) -> bool
             return pod.is_terminating;
         }
         match pod.state {
-            // `Failed` means that the kubelet has rejected or evicted the pod. So both states say
-            // something about the node, and nothing about the revision.
+            // These two states say something about the node, and nothing about the revision.
+            // `Failed` means that the kubelet has rejected or evicted the pod.
             PodState::Unschedulable | PodState::Failed(_) => false,
             PodState::Ready => false,
             _ => true,

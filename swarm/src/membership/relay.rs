@@ -44,9 +44,10 @@ pub(super) struct EventSubject {
 enum RegisterKind {
     /// How much of the task the author has.
     Holding,
-    /// The task's geometry.
+    /// The task's length and piece size.
     Length,
-    /// The author's request that holders announce their tasks again.
+    /// The request that holders announce their tasks again, from an author that has lost its state
+    /// or is a new home. Only members of earlier releases send it.
     Recover,
 }
 
@@ -249,9 +250,8 @@ mod tests {
         let node = NodeKey::new(&keys, &[2; 32], EPOCH).unwrap();
         let task = TaskId::blob(Digest::Sha256([7; 32]));
         let start = encode(&node.sign_event(event(&node, 1, EventBody::Start { task }))).unwrap();
-        let progress =
-            encode(&node.sign_event(event(&node, 2, EventBody::Progress { task, quarters: 4 })))
-                .unwrap();
+        let has_whole_task = EventBody::Progress { task, quarters: 4 };
+        let progress = encode(&node.sign_event(event(&node, 2, has_whole_task))).unwrap();
         let (mut relay, accepted) = relay(&keys);
 
         assert!(forwards(&mut relay, &progress));

@@ -3,7 +3,8 @@
 //!
 //! A client with `RequestOrder::Manifest` requests layers in the manifest's order, and already has
 //! those that it skips. A client with `RequestOrder::Any` requests them in any order. If it
-//! requests a layer, it also needs all layers that the manifest lists after that one.
+//! requests a layer, it also needs all layers that the manifest lists after that one, because a
+//! layer is only valid on top of those before it.
 
 use std::ops::Range;
 use std::time::Instant;
@@ -162,9 +163,10 @@ impl<C, T> ListedManifest<C, T> {
     /// Returns a prefetch that should end. A running prefetch is returned only once.
     pub(super) fn next_to_stop(&mut self, now: Instant) -> Option<PrefetchId> {
         // A client that leaves a slot free for this long already has the remaining layers.
+        let free_slot_timeout = times::GONE;
         let is_client_done = self
             .slot_free_since
-            .is_some_and(|since| now >= since + times::GONE);
+            .is_some_and(|since| now >= since + free_slot_timeout);
         for layer in self
             .layers
             .iter_mut()
@@ -365,7 +367,7 @@ impl ListedLayer {
         self.prefetch.is_some() && !self.is_prefetch_stopping
     }
 
-    /// Ends the layer's prefetch, and counts its bytes as wasted.
+    /// Ends the layer's prefetch, and adds its bytes to `unconfirmed_waste`.
     pub(super) fn cancel_prefetch(&mut self, now: Instant) {
         self.is_prefetch_stopping = false;
         if let Some(started) = self.prefetch.take() {

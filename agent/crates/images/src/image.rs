@@ -65,7 +65,7 @@ pub(crate) struct TaskFingerprint([u8; 8]);
 impl TaskFingerprint {
     pub(crate) fn of(task: &TaskId) -> Self {
         let mut hasher = blake3::Hasher::new();
-        // This digest is the task's whole ID, which need not be the digest of the content.
+        // A task's ID has the form of a digest, which need not be the digest of the content.
         match task.digest() {
             Digest::Sha256(bytes) => hasher.update(bytes),
             Digest::Sha512(bytes) => hasher.update(bytes),
@@ -156,7 +156,8 @@ pub(crate) type IsKeptByPlatform = BTreeMap<String, bool>;
 pub(crate) struct ImageCopy {
     pub(crate) summary: ImageSummary,
     pub(crate) platforms: IsKeptByPlatform,
-    /// `None` if the copy is on a member whose release is too old to send these details.
+    /// `None` if the member's release is too old to send an `ImageCopy`. This one is then built
+    /// from that member's reply to a simpler request.
     pub(crate) details: Option<CopyDetails>,
 }
 
@@ -167,8 +168,8 @@ pub(crate) struct CopyDetails {
     /// platform, its digest stands in for the platform's name.
     pub(crate) manifests: BTreeMap<Digest, String>,
     /// When the image got its name, if the repository is configured as `shared`. It is `None` for
-    /// an image that the init container of the agent's pod has found in containerd, because the
-    /// node does not serve that image until a registry has confirmed it.
+    /// an image that the node knows only from a saved list of containerd's images (see the module
+    /// `listed`), because the node does not serve that image until a registry has confirmed it.
     pub(crate) named_at_if_shared: Option<SystemTime>,
 }
 

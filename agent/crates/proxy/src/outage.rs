@@ -57,7 +57,7 @@ pub(crate) struct RouteInfo {
     /// The requested tag at the fallback. It is probed before a stale response is served, because
     /// the tag may point to a newer image there.
     pub(crate) fallback_tag: Option<ProbeTarget>,
-    /// Whether the operator has listed the upstream in the configuration. The name of an unlisted
+    /// Whether the operator has listed the upstream in the configuration. The name of any other
     /// upstream may be a typing mistake. Its outage is therefore shown to the operator only if the
     /// cluster has a stale response for the request, which proves that the upstream has once
     /// worked.

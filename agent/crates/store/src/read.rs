@@ -42,7 +42,8 @@ pub(crate) const BLOCKING_READS_MAX: usize = 32;
 pub(crate) const RETAINED_BYTES_MAX: u64 = 128 << 20;
 
 /// Reads a range of a blob in order, waiting for missing pieces. It holds at most one chunk in
-/// memory, and keeps the blob from being evicted.
+/// memory, apart from the bytes of a piece that it streams unverified. It keeps the blob from being
+/// evicted.
 pub struct BlobReader {
     blob: Arc<Blob>,
     progress: watch::Receiver<BlobProgress>,
@@ -116,19 +117,23 @@ impl BlobReader {
     }
 
     /// If the cache has stopped storing the blob because its disk is too slow ([`Blob::truncate`]),
-    /// this shortens a range that reaches the end of the blob, and returns the new end. The caller
-    /// must get the rest elsewhere. If the range starts at the first byte, the caller must also
-    /// hash that rest and check the digest. Cancel safe.
+    /// this shortens a range that reaches the end of the blob, and returns the new end, with the
+    /// blob's hash state at that offset if the range starts at the first byte. The caller must get
+    /// the rest elsewhere. If the range starts at the first byte, the caller must also hash that
+    /// rest and check the digest. Cancel safe.
+    ///
+    /// A truncation is no longer in effect once the blob has completed anyway, or a caller has
+    /// required that it stay in the cache.
     pub async fn end_early_if_truncated(&mut self) -> Option<TruncatedBlobExit> {
         if !self.reaches_end() || self.offset == self.end || !self.unverified_chunks.is_empty() {
             return None;
         }
         let offset = self.offset;
-        let end = if self.starts_at_first_byte {
+        let exit = if self.starts_at_first_byte {
             // The store hashes the pieces in order to check the blob's digest. The caller continues
             // from that hash state, so the read ends at the piece boundary that the hashing has
-            // reached. `wait_until_hashed_up_to` returns `None` at once unless the blob is
-            // truncated.
+            // reached. `wait_until_hashed_up_to` returns `None` unless the blob is truncated and
+            // has lost no piece since this reader began.
             self.blob
                 .wait_until_hashed_up_to(offset, self.lost_piece_count_at_start)
                 .await?
@@ -143,9 +148,9 @@ impl BlobReader {
         } else {
             return None;
         };
-        self.end = end.offset;
+        self.end = exit.offset;
         self.is_shortened = true;
-        Some(end)
+        Some(exit)
     }
 
     /// Compares the bytes that [`Self::stream_unverified`] has passed on with the stored piece that
@@ -372,9 +377,9 @@ impl BlobReader {
         Ok(Arc::clone(self.files.insert(files)))
     }
 
-    /// Checks whether `piece` may be served now, and records the reader's position in the blob's
-    /// state. If it may, returns how many pieces the blob has lost so far. Returns `None` if the
-    /// reader must wait.
+    /// Checks whether `piece` may be served now, and records the reader's position and the time of
+    /// this use in the blob's state. If the piece may be served, returns how many pieces the blob
+    /// has lost so far. Returns `None` if the reader must wait.
     fn lost_piece_count_if_readable(&self, piece: PieceIndex) -> Result<Option<u64>, StoreError> {
         let verify_before_stream = self.blob.context.settings.verify_before_stream;
         self.blob.with_state(|state| {

@@ -30,7 +30,7 @@ impl<K: Hash + Eq + Clone, V> GrantCache<K, V> {
     /// Returns an entry, unless it has expired. Only an entry from this method may authorize a
     /// client.
     pub(crate) fn get(&mut self, key: &K, now: Instant) -> Option<&CachedCheck<V>> {
-        self.0.get(key).filter(|grant| now < grant.expires_at)
+        self.0.get(key).filter(|entry| now < entry.expires_at)
     }
 
     /// Returns an entry even if it has expired, for a caller that does not authorize with it, and
@@ -44,8 +44,8 @@ impl<K: Hash + Eq + Clone, V> GrantCache<K, V> {
         self.0.peek(key)
     }
 
-    pub(crate) fn insert(&mut self, key: K, grant: CachedCheck<V>) {
-        self.0.put(key, grant);
+    pub(crate) fn insert(&mut self, key: K, entry: CachedCheck<V>) {
+        self.0.put(key, entry);
     }
 
     pub(crate) fn remove(&mut self, key: &K) {
@@ -58,7 +58,7 @@ impl<K: Hash + Eq + Clone, V> GrantCache<K, V> {
         let revoked = self
             .0
             .iter()
-            .filter(|(key, grant)| is_revoked(key, &grant.value));
+            .filter(|(key, entry)| is_revoked(key, &entry.value));
         let keys: Vec<K> = revoked.map(|(key, _)| key.clone()).collect();
         for key in &keys {
             self.remove(key);

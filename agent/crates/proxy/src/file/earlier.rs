@@ -1,5 +1,5 @@
-//! Computes a file's *earlier name*: the task ID under which an earlier release of darter, that of
-//! commit 2c327da, has cached the file. With it, an upgraded agent still finds such files.
+//! Computes a file's *earlier name*: the task ID under which darter 0.1.0 (commit 2c327da), the
+//! *earlier release*, has cached the file. With it, an upgraded agent still finds such files.
 //!
 //! The earlier name is a hash of the URL including its signature, and of more request headers than
 //! the current name from `name::for_version`. It is therefore at least as specific, and lets no
@@ -42,10 +42,10 @@ pub(super) fn task_in_earlier_release(
     }
     let strips_signature = false;
     let url = strip_parameters(&request.url.to_string(), &hints.filter, strips_signature);
-    let version = request.version.as_ref()?.value().as_bytes();
-    // Of the hints, this hashes only `identifier`. The filter has shortened the URL, but is not
-    // hashed itself.
-    let mut name = NameHasher::for_version(&url, hints, version, length);
+    let file_version = request.version.as_ref()?.value().as_bytes();
+    // Of the hints, this hashes only `identifier`, a text with which a client tells apart files
+    // that have the same URL. The filter has shortened the URL, but is not hashed itself.
+    let mut name = NameHasher::for_version(&url, hints, file_version, length);
     // `headers_to_hash_or_seal` returns the request's headers, plus its delegation and its client
     // certificate in the shape of headers.
     name.add_varying_headers(&request.headers_to_hash_or_seal(), response_headers)?;

@@ -6,10 +6,10 @@
 //! the hub's own saved response if there is one, and is otherwise derived from the commit's
 //! listing.
 //!
-//! A commit's *listing* is the API's list of its files, in pages. A commit's *description* is the
-//! API's summary of the repository at that commit. A file's description is the hub's headers for
-//! it, such as its length and its digest. A *revision* is the branch, tag or commit that a request
-//! names.
+//! A commit's *listing* is the API's recursive list of all its files, in pages. A commit's
+//! *description* is the API's summary of the repository at that commit. A file's description is the
+//! hub's headers for it, such as its length and its digest. A *revision* is the branch, tag or
+//! commit that a request names.
 
 use bytes::Bytes;
 use darter_common::clock::WallTime;
@@ -36,7 +36,7 @@ use crate::endpoint::Endpoint;
 use crate::open::SWARM_FILE_BYTES_MIN;
 
 /// The most pages of a listing that are searched. A longer listing is not used. A preheat that
-/// saves a model's listing stops at the same number (`ROOT_PAGES_MAX`).
+/// saves a model's listing stops at the same number (in the agent's `preheat::model`).
 const PAGES_MAX: usize = 100;
 
 /// A stale response that the client is allowed to have.
@@ -51,9 +51,9 @@ pub(crate) struct StaleHubResponse {
 pub(super) enum StaleContent {
     /// A 404 with these headers.
     Absent(HeaderMap),
-    /// A file's description, and where its bytes are. The location may be `None` if the request
-    /// needs no bytes, or if no fact says where they are. It may also be `None` for a file that has
-    /// a digest and is large enough for the swarm, because the digest then names its task.
+    /// A file's description, and where its bytes are. The location is `None` if no fact has it, or
+    /// if it was not looked up. A saved description needs no lookup for a `HEAD`, nor for a file
+    /// that has a digest and is large enough for the swarm, because the digest then names its task.
     File(Box<HubFile>, Option<FileBodyLocation>),
     /// A saved response of the hub's API.
     Saved(SavedResponse),
@@ -122,8 +122,9 @@ impl StaleSearch<'_> {
             subjects.map(|subject| hub_facts.local_fact(&subject));
         // A response that was saved under a branch's name counts only if it is newer than the one
         // under the commit, and if the branch has not moved since.
+        let branch_moved_at = revision_fact.first_confirmed_at;
         let is_by_name_current = saved_by_name.confirmed_at > saved_at_commit.confirmed_at
-            && saved_by_name.confirmed_at >= revision_fact.first_confirmed_at;
+            && saved_by_name.confirmed_at >= branch_moved_at;
         // A grant to anonymous clients covers only content whose fact existed at the time of the
         // grant. A commit never changes, so each of its files counts as known since the commit
         // became known. Access is therefore judged by the commit's fact, if there is one.
@@ -132,8 +133,8 @@ impl StaleSearch<'_> {
             None => fact,
         };
         // If the response under the branch's name counts, it is the first choice. For a folder's
-        // listing (`Tree`) it is the last choice instead, because a listing names no commit, and
-        // may be of a later one than `commit`.
+        // listing (`Tree`) it is the last choice instead, because the hub does not say from which
+        // commit it has made such a listing. That commit may be later than `commit`.
         let (stale_content, fact_for_access) =
             if is_by_name_current && !matches!(resource.item, HubItem::Tree(_)) {
                 (self.saved_response(&saved_by_name).await?, &saved_by_name)
@@ -249,6 +250,7 @@ impl StaleSearch<'_> {
         let (path, search_kind) = match (&resource.item, &parameters[..]) {
             (HubItem::File(path), _) => (path, SearchKind::File),
             (HubItem::Tree(path), [] | ["recursive=0"]) => (path, SearchKind::Children),
+            // `FIRST_PAGE_QUERY` is `recursive=true`.
             (HubItem::Tree(path), [FIRST_PAGE_QUERY | "recursive=1"]) => {
                 (path, SearchKind::Descendants)
             }

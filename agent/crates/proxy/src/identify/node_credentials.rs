@@ -118,9 +118,8 @@ pub(super) fn use_sealed_password(
         && !client_request.upstream_request.has_authorization()
         && let Some(password) = keys.open_node_password(&client_request.contacted_server, sealed)
     {
-        client_request
-            .upstream_request
-            .delegate(Delegation::new(Owner::Node, Some(password)));
+        let on_behalf_of_node = Delegation::new(Owner::Node, Some(password));
+        client_request.upstream_request.delegate(on_behalf_of_node);
     }
 }
 
@@ -141,12 +140,15 @@ pub(super) fn node_identity_for(
     // them.
     let registry = &client_request.contacted_server;
     let https_url = Server::https(&registry.authority()).ok()?.url("/")?;
+    let upstream_url = client_request.url();
     let may_receive_password = *registry == client_request.named_server
-        && upstream.is_same_server(client_request.url(), &https_url)
-        && client_request.url().query().is_none();
+        && upstream.is_same_server(upstream_url, &https_url);
+    // A query may contain credentials, or change the response.
+    let has_query = upstream_url.query().is_some();
     // The agent withholds a client's credentials if they are meant for another server. Such a
     // request does not get the node identity either.
     if !may_receive_password
+        || has_query
         || !client_request.is_read()
         || client_request.withholds_client_credentials()
     {
@@ -159,18 +161,19 @@ pub(super) fn node_identity_for(
 /// Returns whether a request may use the node's client certificate and the node identity. Only a
 /// client on the node may, or the agent itself. A request to an endpoint, such as `/hf`, never may,
 /// because pods share the endpoints. The same holds for any request to the port that serves only
-/// endpoints. Nor may a request that has passed a gateway, which is a reverse proxy in front of the
-/// agent.
+/// endpoints, and for one to a model hub or an S3 store, however it has reached the agent. Nor may
+/// a request that has passed a gateway, which is a reverse proxy in front of the agent.
 pub(super) fn may_act_as_node(
     inbound: &Inbound,
     came_through_gateway: bool,
     client_request: &ClientRequest,
 ) -> bool {
-    // A *trusted client* is known to be on this machine, as the agent's own preheat is. A
+    // A *trusted client* may reach any host through the agent. A client on loopback may be
+    // untrusted, but is still on the node. A preheat is trusted, but has no connection. A
     // *confirmation* is the agent's own request for an image that containerd already has.
     let is_on_node =
         inbound.is_loopback_client || inbound.is_trusted_client || inbound.is_image_confirmation;
-    let is_endpoint =
+    let is_endpoint_hub_or_s3 =
         client_request.is_at_endpoint || matches!(client_request.item, Item::Hub(_) | Item::S3);
-    is_on_node && !came_through_gateway && !inbound.endpoints_only && !is_endpoint
+    is_on_node && !came_through_gateway && !inbound.endpoints_only && !is_endpoint_hub_or_s3
 }

@@ -35,12 +35,13 @@ const VALIDATORS: [HeaderName; 3] = [
 
 const ENCRYPTION_HEADER: HeaderName = HeaderName::from_static("x-amz-server-side-encryption");
 
-/// The headers that carry the session token of temporary credentials.
+/// The headers that carry the session token of temporary credentials. The second is that of S3
+/// Express One Zone.
 const SESSION_TOKEN_HEADERS: [&str; 2] = ["x-amz-security-token", BUCKET_SESSION_HEADER];
 
 /// Headers whose names start with these prefixes are left out of an object's description. They
 /// depend on the range, or the store sends them only to a signer with an additional permission.
-const UNSHARED_HEADER_PREFIXES: [&str; 4] = [
+const OMITTED_HEADER_PREFIXES: [&str; 4] = [
     "content-md5",
     "x-amz-checksum-",
     "x-amz-object-lock-",
@@ -58,8 +59,8 @@ pub(super) const LIFETIME: Duration = Duration::from_secs(15 * 60);
 /// expires soon, and the agent then needs a response with content again.
 const KMS_LIFETIME: Duration = Duration::from_secs(60);
 
-/// The *description* of one version of an object that the swarm may share. Members exchange it in
-/// the postcard format, so the order of the fields must stay as it is.
+/// The *description* of one version of an object. Members exchange it in the postcard format, so
+/// the order of the fields must stay as it is.
 #[derive(Clone, serde::Serialize, serde::Deserialize)]
 pub(super) struct ObjectVersion {
     pub(super) length: u64,
@@ -72,7 +73,7 @@ pub(super) struct ObjectVersion {
 }
 
 impl ObjectVersion {
-    /// Returns the object that a response describes, unless it must not be shared.
+    /// Returns the object that a response describes, unless its bytes must not be cached.
     pub(super) fn from_response<B>(response: &Response<B>) -> Option<Self> {
         let mut headers = response.headers().clone();
         let length = match response.status() {
@@ -95,7 +96,7 @@ impl ObjectVersion {
         }
         retain_headers(&mut headers, |name| {
             ![CONTENT_LENGTH, CONTENT_RANGE, SET_COOKIE].contains(name)
-                && !UNSHARED_HEADER_PREFIXES
+                && !OMITTED_HEADER_PREFIXES
                     .iter()
                     .any(|prefix| name.as_str().starts_with(prefix))
         });
@@ -186,8 +187,8 @@ impl KnownObjects {
 
     pub(super) fn insert(&self, request: &UpstreamRequest, signer: &str, object: ObjectVersion) {
         self.remove(request, signer);
-        let other_bytes = 0;
-        if !fits_in_cache_entry(&object.headers, other_bytes) {
+        let body_bytes = 0;
+        if !fits_in_cache_entry(&object.headers, body_bytes) {
             return;
         }
         let table = if object.needs_kms() {
@@ -200,8 +201,9 @@ impl KnownObjects {
 }
 
 /// Returns an ID for all versions of an object, as one signer requests it. No task with this ID is
-/// pulled. Members exchange the object's description under it. `VersionGuard` also records aborted
-/// downloads under it, to keep a client from resuming one with the bytes of another version.
+/// pulled. Members exchange the object's description under it. `adapter::VersionGuard` also records
+/// aborted downloads under it, to keep a client from resuming one with the bytes of another
+/// version.
 pub(super) fn versionless_id(request: &UpstreamRequest, signer: &str) -> TaskId {
     TaskId::file(*key(request, signer).as_bytes())
 }

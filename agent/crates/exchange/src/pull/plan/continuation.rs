@@ -41,7 +41,7 @@ pub(in crate::pull) struct Interruption {
     pub(in crate::pull) progress: Progress,
     /// Whether every byte of the range has been passed on.
     pub(in crate::pull) is_finished: bool,
-    /// Whether the client has received no byte of this response.
+    /// Whether the client has received no byte of its range. The headers may have been sent.
     pub(in crate::pull) has_sent_nothing: bool,
     /// Whether the cache now belongs to this agent's successor.
     pub(in crate::pull) has_successor: bool,
@@ -68,6 +68,8 @@ pub(in crate::pull) enum Cause {
     CacheFailed,
     /// The agent that supplies the bytes is stopping.
     Stopping,
+    /// The blob is poisoned, or the client may have wrong bytes from an earlier response that it is
+    /// resuming.
     WrongBytes,
     /// The upstream ignores the header `Range`.
     UpstreamIgnoresRanges,
@@ -157,8 +159,7 @@ pub(in crate::pull) enum Continuation {
     /// After `Cause::Truncated`, read the rest of the blob in parts, and go on hashing it for its
     /// digest.
     Parts,
-    /// Read the rest of the task from the upstream, and log that the cache has failed. The upstream
-    /// has this long to respond.
+    /// Like `Upstream`, but also log that the cache has failed, and count that in the metrics.
     BypassCache(Duration),
     /// Read the rest of the task from the successor, which has this long to begin its response.
     /// `None` sets no limit.
@@ -273,6 +274,7 @@ impl Interruption {
             _ if self.is_finished => return None,
             Cause::UpstreamIgnoresRanges if form == Form::Excerpt => Failure::UpstreamIgnoresRanges,
             Cause::CacheFull if is_opening => Failure::NoRoom,
+            // `NoRoom` is only for a client that has received nothing yet.
             Cause::CacheFull | Cause::Unavailable => Failure::Unavailable,
             _ => return None,
         };

@@ -29,9 +29,10 @@ impl PullIo {
     ) {
         let first_frame = own_offer.map(SessionFrame::Offer);
         let session_id = self.sessions.begin(peer, sender, first_frame);
-        self.spawn(|_, handle| async move {
-            let peer_still_serves = peer_jobs::receive_frames(receiver, peer, &handle.events).await;
-            PullEvent::SessionEnded(peer, session_id, peer_still_serves)
+        self.spawn(|_, pull| async move {
+            // A neighbour that ends the session because it has finished still serves its pieces.
+            let has_peer_finished = peer_jobs::receive_frames(receiver, peer, &pull.events).await;
+            PullEvent::SessionEnded(peer, session_id, has_peer_finished)
         });
     }
 
@@ -41,13 +42,13 @@ impl PullIo {
     }
 
     /// Carries out a message that the swarm's `Node` has addressed to the peer `to`.
-    pub(crate) fn send(&mut self, to: NodeId, message: NodeMessage, step: NodeStep<'_>) {
+    pub(crate) fn send(&mut self, to: NodeId, message: NodeMessage, loop_step: NodeStep<'_>) {
         let task = self.id().task;
-        let view = step.view.clone();
+        let member_view = loop_step.view.clone();
         match message {
             NodeMessage::OfferSession(request_id, offer) => {
                 self.spawn(|_, _| async move {
-                    match view.transport_to(to) {
+                    match member_view.transport_to(to) {
                         Some((transport, peer)) => {
                             peer_jobs::offer_session(transport, peer, request_id, *offer).await
                         }
@@ -58,7 +59,7 @@ impl PullIo {
             NodeMessage::RequestTurn(own_piece_count) => {
                 let stream = self.turns.take_stream(to);
                 let job = self.spawn(|_, _| async move {
-                    let Some((transport, peer)) = view.transport_to(to) else {
+                    let Some((transport, peer)) = member_view.transport_to(to) else {
                         return PullEvent::TurnRequestFailed(to, UNKNOWN_PEER_ERROR);
                     };
                     match peer::wait_for_turn(transport, peer, stream, task, own_piece_count).await
@@ -69,12 +70,14 @@ impl PullIo {
                 });
                 self.turns.turn_requests.insert(to, job);
             }
+            // The ticket is the number that the peer has given this turn.
             NodeMessage::TakeTurn(ticket, pieces) => {
-                let job = self.spawn(|pulls, handle| async move {
-                    let Some((transport, peer)) = view.transport_to(to) else {
+                let job = self.spawn(|all_pulls, pull| async move {
+                    let Some((transport, peer)) = member_view.transport_to(to) else {
                         return PullEvent::PeerBatchFailed(to, pieces.first, UNKNOWN_PEER_ERROR);
                     };
-                    peer_jobs::fetch_pieces(&pulls, &handle, transport, peer, ticket, pieces).await
+                    peer_jobs::fetch_pieces(&all_pulls, &pull, transport, peer, ticket, pieces)
+                        .await
                 });
                 self.turns
                     .batches_in_transit
@@ -88,7 +91,7 @@ impl PullIo {
                     .take_stream(to)
                     .and_then(|stream| stream.decline())
                 {
-                    self.turns.keep_stream(to, stream, step.now);
+                    self.turns.keep_stream(to, stream, loop_step.now);
                 }
             }
             NodeMessage::WithdrawTurnRequest => self.turns.cancel_request(to),
