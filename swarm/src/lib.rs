@@ -23,9 +23,9 @@
 //!
 //! The modules:
 //!
-//! - [`identity`] has the members' signing keys, and [`membership`] tracks the members.
-//!   [`announce`] decides what is gossiped about tasks, and [`holdings`] records from that gossip
-//!   which members have each task.
+//! - [`identity`] has the cluster's secrets and an agent's key pair, and [`membership`] tracks the
+//!   members. [`announce`] decides what is gossiped about tasks, and [`holdings`] records from that
+//!   gossip which members have each task.
 //! - [`rendezvous`] picks the home of a task, [`home`] implements that role, and [`tags`] caches
 //!   resolved tags.
 //! - [`task`] has the downloader of one task, and [`pull`] combines the downloader with its
@@ -45,11 +45,12 @@
 //!
 //! Among the private modules:
 //!
-//! - `download_rate` tells when a node's peers are slow, `run_length` adapts the length of runs,
-//!   and `speedup` measures whether an upstream is faster with more connections.
+//! - `download_rate` measures a node's download rate to notice slow peers, `run_length` adapts the
+//!   length of runs, and `speedup` measures whether an upstream is faster with more connections.
 //! - `latency` estimates how many pieces could be sent during one round trip, and `silence` adapts
 //!   the timeouts for signs of life.
-//! - `import_mark` encodes a home's instruction to import pieces from another zone.
+//! - `import_mark` is the extra entry in a home's list of holders that tells a member to import
+//!   pieces from another zone.
 //! - `test_effort` says how many random seeds a randomised test tries.
 
 pub mod announce;

@@ -22,8 +22,9 @@ use http::header::AUTHORIZATION;
 use http::{HeaderMap, StatusCode};
 
 /// The paths that the kubelet and the Harbor registry probe. They are public because the kubelet's
-/// probes send no credentials, and the kubelet kills an agent that refuses them. Their responses
-/// have details only for a client that passes `check_even_if_public`.
+/// probes send no credentials, and the kubelet kills an agent that refuses them. The details of
+/// the health checks in `/readyz` reveal members and hosts, so a client gets them only if it passes
+/// `check_even_if_public`.
 const PUBLIC_PATHS: [&str; 4] = [
     "/livez",
     "/readyz",

@@ -4,9 +4,9 @@ use http::{HeaderMap, HeaderName, HeaderValue};
 
 /// Asks the agent to serve a request from the swarm, whatever the configuration's `rules` say.
 /// `darter get` sends it, as does a preheat of a file. The value is a URL-encoded form with
-/// optional fields: the file's `digest`, an `identifier` that distinguishes files with the same
-/// URL, and a `filter` that lists the query parameters to ignore when URLs are compared. The agent
-/// does not forward the header.
+/// optional fields: the file's `digest`, an `identifier` (any text with which the user tells apart
+/// different files that one URL serves), and a `filter` that lists the query parameters to ignore
+/// when URLs are compared. The agent does not forward the header.
 pub const FILE_REQUEST_HEADER: HeaderName = HeaderName::from_static("darter-file");
 
 /// A response header with the URL at which a client that has sent [`FILE_REQUEST_HEADER`] can poll

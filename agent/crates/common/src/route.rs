@@ -12,7 +12,7 @@ const REMOTE_TARGETS: [IpAddr; 2] = [
 ];
 
 /// The port to which the UDP socket is connected. Any port except 0 would work.
-const DISCARD_PORT: u16 = 9;
+const ARBITRARY_PORT: u16 = 9;
 
 /// Returns the source address for `destination`, or `None` without a route. For a local address,
 /// that is the address itself.
@@ -25,7 +25,7 @@ pub fn source_address(destination: IpAddr) -> Option<IpAddr> {
     };
     let socket = UdpSocket::bind((unspecified, 0)).ok()?;
     socket
-        .connect(SocketAddr::new(destination, DISCARD_PORT))
+        .connect(SocketAddr::new(destination, ARBITRARY_PORT))
         .ok()?;
     Some(socket.local_addr().ok()?.ip())
 }
@@ -34,8 +34,8 @@ pub fn source_address(destination: IpAddr) -> Option<IpAddr> {
 ///
 /// If `target` is a local address, the kernel gives `target` itself as the source. But `target` may
 /// be a floating IP, which can move to another host, or the address of a Kubernetes Service, which
-/// other hosts have too. So the source address for an address adjacent to `target` is used instead,
-/// which is this host's own.
+/// other hosts have too. So the route to an address adjacent to `target` is looked up instead. That
+/// route's source address is this host's own.
 #[must_use]
 pub fn routable_source_address(target: IpAddr) -> Option<IpAddr> {
     let source = source_address(target)?;
@@ -59,13 +59,13 @@ pub fn is_routable(ip: IpAddr) -> bool {
 }
 
 /// Guesses the address at which other hosts reach this one: the source address for other networks,
-/// or else one on a directly attached network. IPv4 is preferred if both families are allowed.
+/// or else that for one of the `fallback_targets`. IPv4 is preferred if both families are allowed.
 #[must_use]
 pub fn outward_address(allows_v4: bool, allows_v6: bool) -> Option<IpAddr> {
     let is_allowed = |ip: &IpAddr| if ip.is_ipv4() { allows_v4 } else { allows_v6 };
     let mut sources = REMOTE_TARGETS
         .into_iter()
-        .chain(addresses_on_attached_networks())
+        .chain(fallback_targets())
         .filter(is_allowed)
         .filter_map(source_address);
     sources.find(|ip| is_routable(*ip))
@@ -77,8 +77,9 @@ pub fn has_route_out_v4_v6() -> [bool; 2] {
     REMOTE_TARGETS.map(|target| source_address(target).is_some_and(is_routable))
 }
 
-/// Returns an address on each directly attached network, for hosts without a default route.
-fn addresses_on_attached_networks() -> Vec<IpAddr> {
+/// Returns destinations to try on a host without a default route: one for each other IPv4 route,
+/// and this host's own IPv6 addresses.
+fn fallback_targets() -> Vec<IpAddr> {
     let v4_routes = std::fs::read_to_string("/proc/net/route").unwrap_or_default();
     let v6_addresses = std::fs::read_to_string("/proc/net/if_inet6").unwrap_or_default();
     v4_routes

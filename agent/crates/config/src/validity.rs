@@ -30,9 +30,9 @@ pub struct CertificateValidity {
 }
 
 impl CertificateValidity {
-    /// Returns the validity of a chain, which ends as soon as any of its certificates expires. A
-    /// root among the issuers is ignored, because clients verify the chain with the root in their
-    /// own trust store. Returns `None` if no certificate parses.
+    /// Returns the validity of a chain, which is taken to be that of its first certificate to
+    /// expire. A root among the issuers is ignored, because clients verify the chain with the root
+    /// in their own trust store. Returns `None` if no certificate parses.
     pub(super) fn of_chain(
         setting: &str,
         file: &Path,

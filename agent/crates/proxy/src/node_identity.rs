@@ -94,6 +94,7 @@ impl NodeIdentity {
                 request.delegate(Delegation::new(Owner::CredentialProvider, Some(password)));
                 RefusalCause::OldPassword(Box::new(request))
             }
+            // The refused password is only seconds old, or the provider has returned it again.
             Renewal::NotExpired => RefusalCause::IdentityRefused,
             Renewal::Unavailable => RefusalCause::Unknown,
         }

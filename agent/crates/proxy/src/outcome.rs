@@ -36,8 +36,9 @@ pub enum ServedFrom {
     Swarm(Option<TaskId>),
     /// The content bypasses the swarm for this reason. The string has details, and may be empty.
     Missed(MissReason, String),
-    /// The body is not content that the swarm could serve, such as a token, a page or the response
-    /// to a HEAD. A manifest has this value too, even if it comes from the swarm.
+    /// The reply counts neither as served by the swarm nor as a miss. Its body is one that the
+    /// swarm could not serve, such as a token, a page or the response to a HEAD. Manifests are not
+    /// counted either, even if they come from the swarm.
     NotSwarmContent,
 }
 
@@ -246,8 +247,8 @@ pub enum Refusal {
     /// package index.
     #[error("packages can only be read")]
     WriteToPackageServer,
-    /// The port serves only the endpoints (`/hf` and `/pypi`) and S3, and the request is for
-    /// something else.
+    /// The port serves only what the section `endpoints` configures (`/hf`, `/pypi` and S3 stores),
+    /// and the request is for something else.
     #[error(
         "this port serves only models under /hf and packages under /pypi, and the stores in \
          endpoints.s3 and endpoints.s3_hosts"
@@ -268,8 +269,8 @@ pub enum Refusal {
          loopback: set endpoints.listen to serve them to other clients, such as pods"
     )]
     EndpointsNotOnThisPort,
-    /// The request has several ranges of a blob, which the agent cannot serve in one response. The
-    /// client can request them one at a time.
+    /// The request has too many ranges, or several ranges of a blob that the cluster cannot serve
+    /// in one response. The client can request them one at a time.
     #[error(
         "the request has too many ranges, or several ranges of a blob that the cluster cannot \
          serve in one response: request one range at a time"
@@ -288,8 +289,8 @@ pub enum Refusal {
         /// The requested host.
         host: String,
     },
-    /// A signed S3 request would go to AWS without TLS, because the operator has not listed its
-    /// host.
+    /// A signed S3 request would go to AWS in the clear. The client has used an `http` URL, and the
+    /// agent adds TLS only for the hosts that the operator has listed.
     #[error("add {host} to endpoints.s3_hosts in the agent's configuration")]
     UnlistedS3Host {
         /// The requested host.

@@ -84,14 +84,14 @@ pub(super) struct CacheLimits {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct EvictionCandidate {
     pub(super) task: TaskId,
-    /// The space that the blob takes in the cache. It is 0 if the blob is worthless, or if its
-    /// bytes are outside the cache.
+    /// The space that the blob takes in the cache. It is 0 if the blob is worthless, or if it is
+    /// a runtime blob, whose bytes are outside the cache.
     pub(super) bytes: u64,
     pub(super) idle_time: Duration,
     pub(super) in_use: bool,
     /// Whether the blob is pinned, because this node has to keep it for an image or for an entry of
-    /// the `hold` list (see `pins`). It is never evicted to make room for another blob, but a sweep
-    /// evicts it as a last resort to meet the limits on space.
+    /// the `hold` list (see `pins`). It is never evicted to make room for another blob. A sweep
+    /// evicts it only if it is worthless, or as a last resort to meet the limits on space.
     pub(super) pinned: bool,
     /// Whether the blob is worthless: it is poisoned (its bytes are wrong), or is still provisional
     /// (its length is unconfirmed; see `space`) and so has no bytes.
@@ -203,7 +203,8 @@ pub(super) fn select_for_sweep(
 }
 
 /// Returns `candidates` without the relayed blobs. Those are the most recently used blobs that fit
-/// in the relay allowance, and have been idle for less than `RELAY_IDLE_TIMEOUT`.
+/// in the relay allowance, and have been idle for less than `RELAY_IDLE_TIMEOUT`. A pinned blob
+/// can be among them, and then uses up a part of the allowance too.
 fn without_relayed(
     mut candidates: Vec<EvictionCandidate>,
     limits: &CacheLimits,

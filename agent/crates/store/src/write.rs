@@ -26,7 +26,7 @@ use crate::{publish, verify, writeback};
 
 /// How often a delayed write of pieces from the upstream checks whether the delay has ended. See
 /// `Blob::write_pieces` for why such writes are delayed.
-const GAP_POLL_INTERVAL: Duration = Duration::from_millis(250);
+const WRITE_DELAY_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 impl Blob {
     /// Like [`Self::write`] for several pieces, in order. The iterator runs on a blocking thread,
@@ -46,7 +46,7 @@ impl Blob {
         while matches!(origin, PieceOrigin::Registry)
             && self.with_state(|state| state.delays_upstream_writes)
         {
-            tokio::time::sleep(GAP_POLL_INTERVAL).await;
+            tokio::time::sleep(WRITE_DELAY_POLL_INTERVAL).await;
         }
         let blob = Arc::clone(self);
         let (result_sender, result_receiver) = oneshot::channel();
@@ -93,6 +93,8 @@ impl Blob {
         mut bytes: HashedBytes,
         origin: PieceOrigin,
     ) -> Result<Option<Arc<BlobFiles>>, StoreError> {
+        // Besides serialising writes, the lock guards a map of the pieces that were stored once and
+        // then dropped, each with its former digest if that is known.
         let mut dropped_pieces = lock(&self.write_lock);
         if self.with_state(|state| {
             state
@@ -109,9 +111,9 @@ impl Blob {
         // those.
         let is_unconfirmed = guarantee.is_some_and(|guarantee| guarantee.has_signed_midstates);
         let verified = verify::check_received(&self.geometry, piece, proof, bytes)?;
-        // `dropped_pieces` has the pieces that were stored once and then removed, each with its
-        // former digest if that is known. If such a piece comes back with bytes that may differ,
-        // the blob needs a new `BlobVersion`. Raising `changed_piece_count` gives it one.
+        // A blob's `BlobVersion` promises that the digests of its pieces have not changed. So if a
+        // dropped piece comes back with bytes that may differ, the blob needs a new version.
+        // Raising `changed_piece_count` gives it one.
         if let Some(former_digest) = dropped_pieces.get(&piece)
             && (is_unconfirmed || *former_digest != Some(proof.digest))
         {
@@ -126,7 +128,7 @@ impl Blob {
         let write_error =
             |error| StoreError::from_write(directory, "writing a piece", length, error);
         // The piece is stored before the blob's state lists it, so the readers that wake up find it
-        // in memory.
+        // in memory: in the write buffer, or in `piece_cache`, which has recently received pieces.
         self.buffer_or_write(&files, verified)
             .map_err(write_error)?;
         match midstates {
@@ -218,7 +220,7 @@ impl Blob {
         proof: &PieceProof,
         bytes: &Bytes,
     ) -> Result<(), StoreError> {
-        let lost_count_before = self.with_state(|state| state.lost_piece_count());
+        let dropped_count_before = self.with_state(|state| state.lost_piece_count());
         if !self.is_digest_unconfirmed(piece) {
             return self.with_state(|state| state.check_servable_and_touch(piece));
         }
@@ -226,7 +228,7 @@ impl Blob {
             // If any piece was dropped from the blob during the hashing, other bytes may have
             // replaced the ones that were checked. The piece then stays unconfirmed.
             self.with_state(|state| {
-                if state.lost_piece_count() == lost_count_before {
+                if state.lost_piece_count() == dropped_count_before {
                     state.guarantees.mark_digest_confirmed(piece);
                 }
             });

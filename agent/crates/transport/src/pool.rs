@@ -44,8 +44,7 @@ const WAITERS_PER_DIAL_MAX: usize = 1024;
 /// connections are still undetected. Further ones are closed.
 const CONNECTIONS_PER_PEER_MAX: usize = 4;
 /// How many times per idle timeout the pool looks for idle connections to close. Each such look is
-/// a *sweep*. An idle connection whose timeout ends within one interval between sweeps is not
-/// reused, because the peer may be closing it.
+/// a *sweep*.
 const SWEEPS_PER_TIMEOUT: u32 = 12;
 /// How long a closing transport waits for its peers to be notified.
 pub const TRANSPORT_CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -71,8 +70,9 @@ struct QuicPeerEntry {
 /// All QUIC connections of one agent, and the dials and handshakes in progress.
 pub(super) struct QuicPool {
     endpoint: Endpoint,
-    /// A second endpoint, whose datagrams travel through *tunnels*: TCP connections that replace
-    /// UDP where the network drops it. `None` if TCP is disabled.
+    /// A second endpoint, whose datagrams travel through *tunnels*: TCP connections that carry
+    /// QUIC where the network drops UDP. They are not the other transport, TLS over TCP, whose
+    /// streams do not pass through this pool. `None` if TCP is disabled.
     tunnelled: Option<TunnelledEndpoint>,
     /// Whether the last successful dial, to any peer, has connected through a TCP tunnel. A dial
     /// tries UDP first, so this suggests that the network drops UDP.
@@ -351,8 +351,8 @@ impl QuicPool {
             let idle_for = link
                 .idle_since()
                 .map_or(Duration::ZERO, |since| since.elapsed());
-            // A connection that is about to reach its idle timeout is skipped, because the peer may
-            // be closing it.
+            // A connection is skipped once it is within one sweep of the dialling side's idle
+            // timeout, because that side may be closing it.
             link.is_open()
                 && idle_for
                     < self.timing.unused_timeout - self.timing.unused_timeout / SWEEPS_PER_TIMEOUT

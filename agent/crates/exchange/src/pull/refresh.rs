@@ -1,6 +1,6 @@
 //! Fetches a range, or a file without a digest, again for `Cache-Control: no-cache`.
 //!
-//! A blob's digest cannot check a range alone, and such a file has none. So if the upstream has
+//! No digest checks these bytes, because a digest covers only a whole blob. So if the upstream has
 //! once sent wrong bytes, they can stay in the cluster. A client that sends `no-cache` therefore
 //! receives fresh bytes from the upstream, which are compared with the cluster's. If they differ,
 //! the upstream is asked a second time. If it repeats the fresh bytes, the members discard those
@@ -31,7 +31,8 @@ const REPORT_TIMEOUT: Duration = times::FORGET_AFTER;
 pub(super) struct NoCacheRequest {
     pulls: Arc<Pulls>,
     request: BlobRequest,
-    /// Whether the task's pull was already running, for another reader or a prefetch.
+    /// Whether the task's pull was already running, for another reader or for a background fetch
+    /// such as a prefetch.
     was_pull_running: bool,
     /// The pieces that this node had stored before the request, or `None` if it had no such blob.
     stored_pieces: Option<Bitmap>,
@@ -41,10 +42,11 @@ impl NoCacheRequest {
     /// Call this before the task's blob is opened in the cache, which may start a pull. Returns
     /// `None` if the client has not sent `no-cache`, or if the blob's digest will check the bytes.
     pub(super) fn prepare(pulls: &Arc<Pulls>, request: &BlobRequest) -> Option<Self> {
-        let read = RangeRead::new(request, request.range.clone());
+        let wanted = RangeRead::new(request, request.range.clone());
+        let size_thresholds = pulls.sizes();
         // For a long, open-ended range the whole blob is pulled, so the digest covers that too.
-        let is_checked_by_digest = read.has_digest
-            && (request.is_whole() || read.is_long_open_ended_with_digest(pulls.sizes()));
+        let is_checked_by_digest = wanted.has_digest
+            && (request.is_whole() || wanted.is_long_open_ended_with_digest(size_thresholds));
         if !request.intent.has_sent_no_cache || is_checked_by_digest {
             return None;
         }
@@ -56,7 +58,7 @@ impl NoCacheRequest {
                 .context
                 .store
                 .peek(&request.task)
-                .map(|(_, stored_pieces)| stored_pieces),
+                .map(|(_geometry, stored_pieces)| stored_pieces),
         })
     }
 
@@ -69,7 +71,7 @@ impl NoCacheRequest {
         }
         let piece_count = blob.geometry().pieces();
         // A pull that was already running may have requested any piece before this request came.
-        let earlier_pieces = if self.was_pull_running {
+        let preexisting_pieces = if self.was_pull_running {
             Bitmap::full(piece_count)
         } else {
             self.stored_pieces
@@ -79,7 +81,7 @@ impl NoCacheRequest {
             pulls: self.pulls,
             request: self.request,
             blob,
-            earlier_pieces,
+            preexisting_pieces,
             response: None,
             upstream_serves_ranges: true,
             current_piece: None,
@@ -99,7 +101,7 @@ pub(super) struct UpstreamComparison {
     request: BlobRequest,
     blob: Arc<Blob>,
     /// The pieces that this node may have received before the request.
-    earlier_pieces: Bitmap,
+    preexisting_pieces: Bitmap,
     /// The open response of the upstream with which the cached bytes are compared, and the offset
     /// at which it ends.
     response: Option<(RangeBody, u64)>,
@@ -127,7 +129,7 @@ impl UpstreamComparison {
         // A piece that the pull has fetched from the upstream since the client's request need not
         // be fetched again. The piece is known to be from the upstream only if no peer has sent the
         // pull anything.
-        let is_just_fetched = !self.earlier_pieces.contains(piece)
+        let is_just_fetched = !self.preexisting_pieces.contains(piece)
             && byte_counts.is_some_and(|counts| counts.from_peers == 0);
         // A response that has been read to its end is dropped.
         self.response.take_if(|(_, end)| *end == rest.start);
@@ -143,7 +145,7 @@ impl UpstreamComparison {
         }
         let (mut body, end) = match self.response.take() {
             Some(response) => response,
-            None => match self.fetch_earlier_pieces(rest.clone()).await {
+            None => match self.refetch_preexisting_pieces(rest.clone()).await {
                 // The upstream ignores ranges, and would send the whole file for each comparison.
                 // So the client gets the cached bytes unchecked.
                 Err(UpstreamError::RangeNotServed) => {
@@ -190,17 +192,17 @@ impl UpstreamComparison {
         self.wrong_pieces.clear();
     }
 
-    /// Requests `rest` up to its last piece that is in `self.earlier_pieces`. The pull fetches the
-    /// pieces after that anyway. Requests all of `rest` if none of its pieces is in that set.
+    /// Requests `rest` up to its last piece that is in `self.preexisting_pieces`. The pull fetches
+    /// the pieces after that anyway. Requests all of `rest` if none of its pieces is in that set.
     /// Returns the response, and the offset at which it ends.
-    async fn fetch_earlier_pieces(
+    async fn refetch_preexisting_pieces(
         &mut self,
         rest: Range<u64>,
     ) -> Result<(RangeBody, u64), UpstreamError> {
         let geometry = self.blob.geometry();
         let pieces = pieces_of(geometry, &rest).iter();
         let end = match pieces
-            .filter(|piece| self.earlier_pieces.contains(*piece))
+            .filter(|piece| self.preexisting_pieces.contains(*piece))
             .last()
         {
             Some(last) => rest

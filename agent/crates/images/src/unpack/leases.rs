@@ -21,8 +21,8 @@ use crate::containerd::ContainerdLease;
 const IMAGE_PREFIX: &str = "darter-image-";
 const WORK_PREFIX: &str = "darter-work-";
 
-/// The agent interrupts a job for another program's lease only once that lease is this old. Shorter
-/// leases come from a pull with nothing to unpack, or from the creation of a container.
+/// The agent interrupts a job for another program's lease only once that lease is this old. A lease
+/// that ends sooner comes from a pull with nothing to unpack, or from the creation of a container.
 const PULL_AGE_MIN: Duration = Duration::from_millis(400);
 
 /// A lease of this age or more does not count as a pull. It may be the lease of a killed pull,

@@ -99,7 +99,7 @@ pub(super) fn redirect_to_commit_if_needed(
         .as_ref()
         .and_then(|links| links.to_agent_path(&commit_url));
     // A client that uses the agent as an HTTP proxy has no `link_map`, because it uses the hub's
-    // own paths. `requested_url` is the URL as the client wrote it, and `url()` goes to the hub.
+    // own paths.
     let path = path_at_endpoint.unwrap_or_else(|| {
         format!(
             "{}{}",
@@ -113,7 +113,8 @@ pub(super) fn redirect_to_commit_if_needed(
 
 /// Returns whether the client might append this response to an earlier, partial download from the
 /// same branch. Such a client must get no stale response, which could be from an older commit than
-/// that download.
+/// that download. That includes a client that the user may run again to resume, even if this
+/// request has no `Range`: the later run would append newer bytes to the stale ones.
 pub(super) fn may_mix_commits(client_request: &ClientRequest) -> bool {
     let resumes = client_request.has_any_header(&[RANGE])
         || client_request.quirks.has(Quirk::ResumesInLaterProcess);

@@ -11,8 +11,8 @@
 //!
 //! The client's request goes to the registry, as it would without `tag_ttl`, if neither step
 //! resolves the tag, if the client is not authorized, or if it sends `Cache-Control: no-cache`. A
-//! push or deletion through the proxy invalidates the tag at its home, under each of the registry's
-//! names.
+//! push or deletion through the proxy invalidates the tag at its home. It does so for each scheme
+//! and host under which the registry is known, and for the registry's pull-through cache.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -50,6 +50,7 @@ impl TagHomes for NoTagHomes {
     }
 
     async fn tell(&self, _: TagId, _: TagUpdate) -> bool {
+        // No home has received the update.
         false
     }
 }
@@ -64,7 +65,8 @@ pub(crate) struct TagResolver {
 
 /// A question to a tag's home. Two modules reuse it with another text in the tag's place. `lookup`
 /// uses a manifest's digest, to share recent grants for that manifest between members.
-/// `cluster_job` uses a job's name, to learn whether another member has begun that job.
+/// `cluster_job` uses the name of a background job that only one member should do, to learn whether
+/// another member has begun it.
 #[derive(Clone, Copy)]
 pub(crate) struct TagQuery {
     pub(crate) tag: TagId,

@@ -56,8 +56,9 @@ impl fmt::Display for CriDisabled {
 #[derive(Clone, Debug)]
 pub(super) struct RuntimeApi {
     runtime: Runtime,
-    /// The runtime's socket, or podman's program. `None` if it does not exist. Also `None` for a
-    /// stopped docker, and for podman unless this process's `/` is the host's (see `find`).
+    /// The runtime's socket, or podman's program. `None` if it does not exist. Also `None` for the
+    /// default socket of a stopped docker, and for podman unless this process's `/` is the host's
+    /// (see `find`).
     path: Option<PathBuf>,
 }
 
@@ -97,7 +98,7 @@ impl RuntimeApi {
         self.path.is_some()
     }
 
-    /// Checks that the runtime accepts pulls. For docker, returns what `docker info` prints.
+    /// Checks that the runtime accepts pulls. For docker, returns the JSON of its `/info`.
     pub(super) async fn check_accepts_pulls(&self) -> anyhow::Result<Option<Value>> {
         let runtime = self.runtime;
         let Some(path) = &self.path else {

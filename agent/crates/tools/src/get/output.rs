@@ -2,9 +2,9 @@
 //! verified. That *partial file* is kept for resuming if the command ends early and the file's
 //! version is known.
 //!
-//! For an output file NAME, `NAME.darter-part` has the bytes so far, and `NAME.darter-state` their
-//! *version*: the upstream's entity tag or modification date. A separate thread writes and hashes,
-//! because disk I/O blocks.
+//! For an output file NAME, `NAME.darter-part` has the bytes so far, and `NAME.darter-state` says
+//! which download they belong to. That includes their *version*: the upstream's entity tag or
+//! modification date. A separate thread writes and hashes, because disk I/O blocks.
 //!
 //! The module `part` manages these two files. The module `own` opens files safely in a directory
 //! such as `/tmp`, where another user may have put a file or a link under the same name.
@@ -249,7 +249,8 @@ fn run_writer(
             }
             WriteCommand::Resume(position) => {
                 partial.resume(position)?;
-                // The bytes of an earlier invocation have not been hashed yet.
+                // The hash must cover exactly the first `position` bytes. It does not if an earlier
+                // invocation has written them, or if the last byte is requested again.
                 if !verifier.is_caught_up_to(position) {
                     verifier.restart();
                     partial.read_prefix(position, |bytes| verifier.update(bytes))?;
