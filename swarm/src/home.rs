@@ -65,7 +65,8 @@ pub struct Home {
     /// When the next *pulse*, the periodic call of [`Self::handle_pulse`], is due. A request or
     /// pulse that is handled much later shows that this process has stalled.
     next_pulse_at: Option<Instant>,
-    /// When to check next for updates to send to other homes. `None` means immediately.
+    /// When [`Self::poll_updates_for_other_homes`] next looks for updates that are due. `None`
+    /// means immediately.
     next_update_at: Option<Instant>,
     tuning: Tuning,
     rng: StdRng,
@@ -201,7 +202,7 @@ impl Home {
         response
     }
 
-    /// Answers a PullPiece.
+    /// Answers a PullPiece, with which a member asks where to get the pieces that it lacks.
     ///
     /// # Errors
     /// [`TrackerError::NotRegistered`] if the caller is not a member of the task, or the task's
@@ -274,7 +275,9 @@ impl Home {
     }
 
     /// Returns messages for members that may also be homes of this home's tasks. A task has several
-    /// homes while members disagree about the membership. The result is usually empty.
+    /// homes while members disagree about the membership. Each tells the others its *state* for the
+    /// task, such as the pieces that its members have stored or leased. The result is usually
+    /// empty.
     ///
     /// Call this after every request and periodically. `rank` returns the cluster's other members
     /// in their order as homes of a task.

@@ -125,9 +125,9 @@ impl ContactSchedule {
         self.announce_at = Some(now + with_jitter(ALONE_DELAY_MIN, rng));
     }
 
-    /// Returns the addresses to announce to, if an announcement is due. A lone member picks several
-    /// bootstrap addresses. A joined member picks at most one, and skips the addresses of `live`
-    /// members, which it already knows.
+    /// Returns the addresses to announce to, if an announcement is due, and schedules the next one.
+    /// A lone member picks several bootstrap addresses. A joined member picks at most one, and
+    /// skips the addresses of `live` members, which it already knows.
     pub(super) fn poll_announcement_targets(
         &mut self,
         has_joined: bool,
@@ -159,7 +159,7 @@ impl ContactSchedule {
         Some(targets)
     }
 
-    /// Returns a live member to compare views with, if a comparison is due.
+    /// Returns a live member to compare views with, if a comparison is due, and schedules the next.
     pub(super) fn poll_comparison_partner(
         &mut self,
         live: &BTreeSet<SocketAddr>,

@@ -44,7 +44,7 @@ impl Pieces {
         self.unwanted.as_ref()
     }
 
-    /// Records a received piece and returns whether it is new.
+    /// Records that `piece` is stored, and returns whether it is new.
     pub(super) fn mark_stored(&mut self, piece: PieceIndex) -> bool {
         self.missing_and_unrequested.remove(piece);
         self.stored.insert(piece)

@@ -1,4 +1,5 @@
-//! Counts the bytes received from each peer since the agent started, for the status pages.
+//! Counts the bytes received from each peer since the agent started. The status pages show them
+//! together with the bytes from upstreams.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;

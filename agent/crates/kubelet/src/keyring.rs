@@ -56,11 +56,12 @@ impl Keyring {
             .clone()
             .filter(|(key, _)| key.matches(repository))
             .collect();
+        // A pattern's `sort_key` is its host, port and path as text.
         if found.is_empty() && repository.starts_with(DOCKER_HUB_PREFIX) {
             found.extend(entries.filter(|(key, _)| key.sort_key() == DOCKER_HUB_KEY));
         }
-        // The sort key is the pattern's host, port and path as text. In descending order, a longer
-        // path comes before a shorter one, and a literal label before a wildcard.
+        // In descending order, a longer path comes before a shorter one, and a literal label before
+        // a wildcard.
         found.sort_by_cached_key(|(key, _)| Reverse(key.sort_key()));
         found.into_iter().map(|(_, password)| password)
     }

@@ -15,8 +15,14 @@ pub(super) const NEXT_STEP_PREFIX: &str = "next step: ";
 pub(super) const CRIO_RESTART_STEP: &str =
     "run `systemctl daemon-reload && systemctl restart crio` (containers keep running)";
 
-/// Returns the steps that remain after `changed_files` of a runtime have been written or restored.
-pub(super) fn instructions(root: &FsRoot, runtime: RuntimeKind, changed_files: &[&Path]) -> String {
+/// Returns the step that remains after `changed_files` of a runtime have been written or restored,
+/// or says that there is none. The step may depend on other files of the host, such as
+/// docker's settings.
+pub(super) fn instructions(
+    host_fs: &FsRoot,
+    runtime: RuntimeKind,
+    changed_files: &[&Path],
+) -> String {
     // k3s and RKE2 read their `registries.yaml` only when they start, so they need a restart if it
     // has changed.
     let flavour_to_restart = [ContainerdFlavour::K3s, ContainerdFlavour::Rke2]
@@ -26,14 +32,14 @@ pub(super) fn instructions(root: &FsRoot, runtime: RuntimeKind, changed_files: &
         (RuntimeKind::Containerd, Some(flavour)) => {
             format!(
                 "run `{}` (pods keep running)",
-                flavour.restart_command(root)
+                flavour.restart_command(host_fs)
             )
         }
         (RuntimeKind::Containerd, None) => {
             return "containerd reads hosts.toml at every pull: nothing has to be restarted"
                 .to_owned();
         }
-        (RuntimeKind::Docker, _) => docker::restart_step(root),
+        (RuntimeKind::Docker, _) => docker::restart_step(host_fs),
         // This systemd drop-in makes CRI-O use the agent as its proxy. The drop-in sets environment
         // variables, which take effect only when CRI-O restarts.
         (RuntimeKind::Crio, _) if changed_files.contains(&&*unit::drop_in_path(CRIO_SERVICE)) => {

@@ -4,6 +4,9 @@
 //! its folder. A *sweep* is one pass over all old revisions, which deletes those that are due. The
 //! module `disk` lists the files of an entry's directory, such as `retired` and `removed`.
 //!
+//! Each file is stored once, in `stored_files_directory`, and revisions consist of hard links to
+//! those files. So several revisions can share a file, which stays while anything links to it.
+//!
 //! A revision stays while a pod has it mounted. If the agent cannot know whether a pod has, the
 //! revision stays until the node has rebooted, which ends all mounts, or until the entry's
 //! `keep_old` has passed.
@@ -37,8 +40,8 @@ const GRACE_PERIOD: Duration = Duration::from_secs(120);
 /// still apply after the entry has been removed from the configuration.
 #[derive(Default, Serialize, Deserialize)]
 struct Retention {
-    /// Whether pods mount the folder through persistent volume claims. The host's mount table shows
-    /// those mounts, but not the mounts of `hostPath` volumes.
+    /// Whether pods mount the folder through persistent volume claims, and not as a `hostPath`
+    /// volume.
     has_claims: bool,
     /// How long an old revision stays if it is not seen mounted. With `None`, an unused one stays
     /// for `GRACE_PERIOD`, and one of unknown use until the node reboots.
@@ -60,8 +63,8 @@ struct OldRevision {
     age: Duration,
     /// Whether this sweep is the first to see it as old.
     is_first_sweep: bool,
-    /// Whether its entry has no current revision, as after the entry and its directory were
-    /// renamed, or one of its files was found damaged. The entry's next revision may reuse the
+    /// Whether its entry has no current revision. That happens when the operator has renamed the
+    /// entry, and when one of its files was found damaged. The entry's next revision may reuse the
     /// files of this old revision.
     awaits_next_revision: bool,
     /// Whether the node has rebooted since the revision was replaced.
@@ -85,8 +88,9 @@ pub(crate) struct FolderSpace {
 
 impl Retention {
     /// Returns what is known about the use of an old revision. `mounts.coverage` says which mounts
-    /// the agent is sure to see: those of persistent volume claims, those of all containers, or
-    /// none.
+    /// the agent is sure to see. If it reads the host's mount table, those are the mounts of
+    /// persistent volume claims. If it reads the tables of all the host's processes, they are the
+    /// mounts of all containers.
     fn usage(&self, revision_id: &str, is_removed: bool, mounts: &Mounts) -> Usage {
         match mounts.coverage {
             _ if mounts.revisions.contains(revision_id) => Usage::Mounted,
@@ -188,16 +192,19 @@ impl FolderDisk {
     /// Marks an entry as removed, so that no new pod gets it and all its revisions are old.
     pub(in crate::hold) fn mark_removed(&self, name: &str) -> io::Result<()> {
         self.unlink_current_revision(name)?;
+        // The *staged* files are those of a revision that is still being fetched.
         self.discard_staged_files(name)?;
         ignore_not_found(fs::write(self.entry_directory(name).join("removed"), ""))
     }
 
     /// Deletes the old revisions that are due, and returns the space that the folders take then.
     pub(in crate::hold) fn sweep(&self) -> io::Result<FolderSpace> {
+        // Space is needed once the disk's free space has fallen to the setting `cache.min_free`.
         let needs_space = self.bytes_above_min_free().is_ok_and(|bytes| bytes == 0);
         let mut space = self.delete_due_revisions(needs_space)?;
         let files = list_directory(&self.stored_files_directory())?.into_iter();
-        // Beside each complete file `KEY` lies `KEY.blake3` with its hash, which is not counted.
+        // The hash of each complete file lies beside it, with the extension `.blake3`. The hashes
+        // are not counted.
         let files = files.filter(|path| path.extension().is_none());
         space.bytes = files
             .filter_map(|path| Some(path.metadata().ok()?.len()))
@@ -272,7 +279,8 @@ impl FolderDisk {
     /// Returns whether an entry's last fetch made a folder, and the entry has no current revision
     /// now.
     fn awaits_next_revision(&self, name: &str) -> bool {
-        // Only the files of a folder are stored outside the cache.
+        // The entry's record lists what its last fetch has got. Only the files of a folder are
+        // stored outside the cache.
         self.current_directory(name).is_none()
             && self
                 .read_record(name)

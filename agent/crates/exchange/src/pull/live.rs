@@ -43,7 +43,7 @@ pub struct PullSnapshot {
     pub(super) holders: Vec<PieceHolder>,
     /// Why the pull has ended early.
     pub(super) error: Option<String>,
-    /// What the pull has waited for.
+    /// How long the pull has waited, by cause.
     #[serde(skip)]
     pub(super) waits: Waits,
     /// Whether the task is one slice of a file: a part (see `parts`) or a segment (see `segments`).
@@ -52,7 +52,7 @@ pub struct PullSnapshot {
     pub(super) is_slice_of_file: bool,
 }
 
-/// A member and the pieces that it has of the pull's task.
+/// A member and the pieces that it has of the pull's task, which may be few or none.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct PieceHolder {
     /// The member's ID, as it appears in the log.
@@ -114,6 +114,7 @@ impl PieceLog {
             Some(_) => 'm',
             None => 'u',
         };
+        // `pieces()` counts all pieces of the task, and `count()` only those in the set.
         let piece_count = pieces.pieces();
         let map = shown_pieces(piece_count).map(letter).collect();
         PieceHolder {

@@ -25,10 +25,10 @@ use super::running::{self, Demand, PULLS_MAX};
 const JOIN_ATTEMPTS: usize = 3;
 
 /// Tells whether a stream has ended early because the cache has *truncated* its blob: the disk is
-/// too slow, so the cache stores no further pieces (see `task::slow_disk`). Also has what is needed
-/// to read the rest in *parts*, which are large slices of the blob with a task each.
+/// too slow, so the cache stores no further pieces (see `pull::task::slow_disk`). Also has what is
+/// needed to read the rest in *parts*, which are large slices of the blob with a task each.
 pub(super) struct TruncationWatch {
-    /// Receives the offset at which the stream ends, if it ends early.
+    /// If the stream ends early, receives its last position and the state of the blob's hash there.
     pub(super) early_end: oneshot::Receiver<TruncatedBlobExit>,
     /// The byte counts of the blob's download. The download of the parts continues from them.
     pub(super) download: Arc<Download>,
@@ -62,9 +62,8 @@ pub(super) async fn find_or_pull(
     pulls
         .reads
         .record_whether_client_is_runtime(task, request.client.as_ref());
-    // The prefetcher counts the request as open for as long as this guard lives. `into_stream`
-    // keeps the guard until the stream ends. Its argument is `None` for a read that the prefetcher
-    // ignores.
+    // The prefetcher counts the request as open for as long as this guard lives, and `into_stream`
+    // keeps the guard until the stream ends. A read that the prefetcher ignores has no guard.
     let prefetch_guard = prefetch::record_request(pulls, &request);
     if let Some(blob) = find_excerpt(pulls, &request) {
         return Ok((PullReader::stored(&blob, range).into_stream(None), None));
@@ -114,9 +113,10 @@ pub(super) async fn find_or_pull(
             reader.extend_early_failure_to_all_reads();
         }
         // A runtime repeats a request after a 429, but curl and wget do not. So the reader of a
-        // file waits for a short rate limit to end, instead of failing. So does the reader of any
-        // part, even a part of a layer.
-        if request.is_file || whole_file_download.is_some() {
+        // file (as opposed to a layer) waits for a short rate limit to end, instead of failing. So
+        // does the reader of any part, even a part of a layer.
+        let is_part = whole_file_download.is_some();
+        if request.is_file || is_part {
             reader.wait_out_short_rate_limits();
         }
         let truncation_watch = TruncationWatch {

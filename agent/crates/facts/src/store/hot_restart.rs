@@ -11,13 +11,14 @@ use crate::fact::{Fact, Scope, Subject};
 const QUEUE_MAX: usize = 1 << 16;
 
 /// A forwarded fact. The two agents may be of different releases, so these fields must not change.
-/// `is_published` says whether the successor should also send the fact to the fact's homes.
 #[derive(Serialize, Deserialize)]
 struct LateFact {
+    /// The repository or server that the fact is about.
     scope: Scope,
     subject: Subject,
     fact: Fact,
-    is_published: bool,
+    /// Whether the successor should also send the fact to the fact's homes.
+    should_publish: bool,
 }
 
 impl FactStore {
@@ -36,10 +37,10 @@ impl FactStore {
             scope,
             subject,
             fact,
-            is_published,
+            should_publish,
         }) = postcard::from_bytes(encoded)
         {
-            self.merge_first_hand_fact(&scope, subject, fact, is_published);
+            self.merge_first_hand_fact(&scope, subject, fact, should_publish);
         }
     }
 
@@ -48,7 +49,7 @@ impl FactStore {
         scope: &Scope,
         subject: &Subject,
         fact: &Fact,
-        is_published: bool,
+        should_publish: bool,
     ) {
         let Some(queue) = self.successor.get() else {
             return;
@@ -57,7 +58,7 @@ impl FactStore {
             scope: scope.clone(),
             subject: subject.clone(),
             fact: fact.clone(),
-            is_published,
+            should_publish,
         };
         if let Ok(encoded) = postcard::to_stdvec(&late) {
             let _ = queue.try_send(encoded);

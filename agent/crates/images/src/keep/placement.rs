@@ -10,9 +10,9 @@ use darter_tracker::Role;
 /// on. A zone's seeds count as its first members. For example, if there is only one seed, the order
 /// is that seed, the first members of the other zones, and then the second member of each zone.
 ///
-/// The hash that orders the members uses their addresses (`peer_address`) and not their IDs,
-/// because an ID changes with each restart. All images of a repository get the same ranking of
-/// nodes, because those images share layers.
+/// The order within a zone comes from a rendezvous hash of the repository and the member's address.
+/// The hash does not use the member's ID, which changes with each restart. All images of a
+/// repository get the same ranking of nodes, because those images share layers.
 pub(super) fn rank(repository: &str, members: impl IntoIterator<Item = Member>) -> Vec<Member> {
     let mut members: Vec<Member> = members.into_iter().collect();
     let rendezvous_hash = |member: &Member| {

@@ -12,7 +12,8 @@ use super::{file_url, paths};
 use crate::endpoint::{Endpoint, unescape};
 use crate::outage::{SHORT_SILENCE_TIMEOUT, SILENCE_TIMEOUT};
 
-/// The query parameters that such URLs are known to have. Any other may be a credential.
+/// The query parameters that such URLs are known to have. Any other may be a credential, so the
+/// response to a URL that has one is not recorded for outages.
 const KNOWN_PARAMETERS: [&str; 8] = [
     "blobs",
     "cursor",
@@ -50,8 +51,8 @@ const GATED_ENDINGS: [&str; 19] = [
     ".zst",
 ];
 
-/// A grant's *class* says which of a repository's files it covers. This class covers all files. The
-/// class of a grant for a single file is that file's path.
+/// A grant's *class* says which items of a repository it covers. This class covers all files, and
+/// the list of branches and tags. The class of a grant for a single file is that file's path.
 const ALL_FILES_CLASS: &str = "files";
 
 /// The class of a grant for the list of branches and tags. A gated repository may hide that list
@@ -69,7 +70,8 @@ pub(super) const DESCRIPTION_QUERIES: [&str; 2] = ["", "blobs=true"];
 /// What a URL asks for: an item of a repository, at a revision.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct HubResource {
-    /// The path that the URLs of the repository's files begin with.
+    /// The path that the hub's URLs of the repository's files begin with, including the hub's base
+    /// path.
     pub(super) repository_url_path: String,
     /// A branch, a tag or a commit.
     pub(super) revision: String,
@@ -103,6 +105,7 @@ impl HubItem {
             Self::File(path) => Subject::File(format!("{revision} {path}")),
             Self::RevisionDescription => Subject::hub_description(query, revision),
             Self::Tree(path) => Subject::hub_listing(query, revision, path),
+            // A *document* is a small response whose body is stored as a blob in the cache.
             Self::Refs => Subject::Document(format!("refs {query}")),
         }
     }

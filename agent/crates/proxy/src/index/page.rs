@@ -38,6 +38,10 @@ impl LinkedHosts {
     pub(super) fn contains(&self, server: &str) -> bool {
         self.servers.get(server).is_some()
     }
+
+    fn insert(&self, server: &str) {
+        self.servers.insert(server.to_owned(), ());
+    }
 }
 
 /// An index page whose links are being rewritten.
@@ -46,7 +50,7 @@ pub(super) struct IndexPage {
     index: Arc<Endpoint>,
     /// The scheme, host and port of the index.
     index_origin: Origin,
-    hosts: Arc<LinkedHosts>,
+    linked_servers: Arc<LinkedHosts>,
     /// The page's path, relative to the index's base path.
     path: String,
     /// The URL that relative links start from.
@@ -70,7 +74,7 @@ impl IndexPage {
     /// after redirects. Returns `None` if `requested_url` is outside the index's base path.
     pub(super) fn new(
         index: &Arc<Endpoint>,
-        hosts: &Arc<LinkedHosts>,
+        linked_servers: &Arc<LinkedHosts>,
         [requested_url, final_url]: [&Uri; 2],
         agent_origin: &str,
     ) -> Option<Self> {
@@ -78,7 +82,7 @@ impl IndexPage {
         Some(Self {
             index: index.clone(),
             index_origin: Url::parse(&index.url.to_string()).ok()?.origin(),
-            hosts: hosts.clone(),
+            linked_servers: linked_servers.clone(),
             path: path.to_owned(),
             base: Url::parse(&final_url.to_string()).ok()?,
             client_base: Url::parse(&format!("http://{PLACEHOLDER_AGENT_HOST}{PREFIX}{path}")).ok(),
@@ -94,7 +98,8 @@ impl IndexPage {
     fn rewritten_link(&self, digest: Option<&str>, link: &str) -> Option<String> {
         let url = self.base.join(link).ok()?;
         let digest = digest.and_then(|hex| format!("sha256:{hex}").parse().ok());
-        // A link with a digest is always rewritten, because the agent's path must carry the digest.
+        // A link with a digest needs rewriting even if it already leads through the agent, because
+        // the agent's path must carry the digest.
         if digest.is_none() && self.resolves_through_agent(link, &url) {
             return None;
         }
@@ -107,10 +112,11 @@ impl IndexPage {
         // An uploader's text must not add a server to `LinkedHosts`. With a link in a project's
         // description, the uploader could otherwise let remote clients reach any server through the
         // agent.
-        let is_new_server_in_user_text =
-            self.has_user_text && url.origin() != self.index_origin && !self.hosts.contains(server);
+        let is_new_server_in_user_text = self.has_user_text
+            && url.origin() != self.index_origin
+            && !self.linked_servers.contains(server);
         // The rewritten link does not record the original scheme, so that must be the one that the
-        // agent would use for this server.
+        // agent would use for this server: `https`, unless it is the index's own server.
         if has_credentials
             || is_new_server_in_user_text
             || url.scheme() != scheme_for_package_server(&self.index, server)
@@ -127,7 +133,7 @@ impl IndexPage {
                 .iter()
                 .any(|suffix| url.path().ends_with(suffix))
         {
-            self.hosts.servers.insert(server.to_owned(), ());
+            self.linked_servers.insert(server);
         }
         // `agent_path_prefix()` gives the start of the package's path on the agent. It encodes the
         // digest and the server, and also this page's path unless that follows from the package's
@@ -291,6 +297,8 @@ mod tests {
     #[test]
     fn a_link_leads_through_the_agent_or_is_absolute() {
         let rewritten = Some("http://h:1/pypi/files/idx:8080/p/a-1.whl");
+        // An `expected` of `None` means that the link stays as it is. `idx`, `other` and `f` are
+        // host names.
         for (redirect, link, expected) in [
             (None, "/p/a-1.whl", rewritten),
             (None, "http://idx:8080/p/a-1.whl", rewritten),
@@ -344,6 +352,7 @@ mod tests {
             assert_eq!(edited.as_deref().unwrap_or(entry), rewritten.as_bytes());
         }
         page.rewrite_html_tag(br#"<a href="https://g.example/help">"#);
-        assert!(page.hosts.contains("f.example:8443") && !page.hosts.contains("g.example"));
+        assert!(page.linked_servers.contains("f.example:8443"));
+        assert!(!page.linked_servers.contains("g.example"));
     }
 }

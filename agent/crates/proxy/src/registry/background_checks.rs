@@ -20,6 +20,7 @@ use crate::authorize::RepositoryItem;
 pub(super) fn check_blob_access(request: &RegistryRequest<'_>, manifest: ResolvedTag) {
     let authorizer = request.services.authorizer.clone();
     let repository = request.repository.clone();
+    // The grant is meant for stale responses, which the repository's settings may rule out.
     if !repository.allows_stale()
         || request.client_request.configured_bypass.is_some()
         || authorizer
@@ -32,6 +33,7 @@ pub(super) fn check_blob_access(request: &RegistryRequest<'_>, manifest: Resolve
     let mut upstream_request =
         with_only_credentials(request.client_request.upstream_request.clone());
     let check = async move {
+        // Any blob that the repository has will do: one of this image, or else the witness.
         let blob_of_local_image = match images {
             Some(images) => {
                 images
@@ -53,8 +55,9 @@ pub(super) fn check_blob_access(request: &RegistryRequest<'_>, manifest: Resolve
 }
 
 /// Starts background checks of the client's access to the manifests that `index` lists, if a
-/// trusted registry has just responded to the client's HEAD with that index. An index may list any
-/// digest, so each entry needs the registry's confirmation.
+/// trusted registry has just responded to the client's HEAD with that index. Only those manifests
+/// are checked whose blobs are all on this node. An index may list any digest, so each entry needs
+/// the registry's confirmation.
 pub(super) async fn check_platform_access(request: &RegistryRequest<'_>, index: ResolvedTag) {
     let client_request = request.client_request;
     let repository = &request.repository;
@@ -77,7 +80,8 @@ pub(super) async fn check_platform_access(request: &RegistryRequest<'_>, index: 
         return;
     };
     let state = request.state;
-    // This identifies the client's credentials. Unlike a token, it usually stays the same from one
+    // The *principal* is the client as the registry sees it, and `identity` is the name under which
+    // its grants are recorded for outages. Unlike a token, that usually stays the same from one
     // pull to the next.
     let identity = request.principal().identity;
     for digest in images

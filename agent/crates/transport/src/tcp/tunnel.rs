@@ -24,8 +24,8 @@ use crate::quic::Timing;
 
 /// The first byte of a tunnel. No TLS handshake begins with it, so tunnels and TLS connections can
 /// share a port. It is still a valid TLS record type, that of application data. An agent of an
-/// earlier release, which has no tunnels, therefore waits for the rest of the record. After an
-/// invalid type, that agent would log the dialler as a rejected peer.
+/// earlier release, which has no tunnels, therefore waits for the rest of the record. If the type
+/// were invalid, that agent would log the dialler as a rejected peer.
 pub(super) const GREETING: u8 = 0x17;
 /// The largest datagram. It equals the largest that QUIC sends. A longer one ends its tunnel.
 const DATAGRAM_BYTES_MAX: usize = 1452;
@@ -48,7 +48,7 @@ const TIMING: Timing = Timing::DEFAULT;
 /// A datagram, and the remote end of the tunnel that carried it.
 pub type TunnelDatagram = (SocketAddr, Vec<u8>);
 
-/// The tunnels of one port, by their remote ends. Dropping it closes them.
+/// The tunnels that replace one UDP socket, by their remote ends. Dropping it closes them.
 #[derive(Debug)]
 pub struct DatagramTunnels {
     local: SocketAddr,
@@ -62,7 +62,7 @@ struct Tunnel {
     /// ends.
     queue: mpsc::Sender<Vec<u8>>,
     /// Whether the remote end has dialled the tunnel.
-    is_accepted: bool,
+    is_inbound: bool,
     _task: AbortOnDropHandle<()>,
 }
 
@@ -100,8 +100,8 @@ impl DatagramTunnels {
     /// before it has connected.
     pub fn dial(&self, remote: SocketAddr) {
         let local = self.local;
-        let is_accepted = false;
-        self.start_tunnel(remote, is_accepted, async move {
+        let is_inbound = false;
+        self.start_tunnel(remote, is_inbound, async move {
             let mut stream = super::socket::connect(local, remote, &TIMING).await?;
             stream.write_u8(GREETING).await?;
             expect_greeting(&mut stream).await?;
@@ -111,8 +111,8 @@ impl DatagramTunnels {
 
     /// Takes over an accepted connection, of which nothing has been read.
     pub(super) fn accept_connection(&self, mut stream: TcpStream, remote: SocketAddr) {
-        let is_accepted = true;
-        self.start_tunnel(remote, is_accepted, async move {
+        let is_inbound = true;
+        self.start_tunnel(remote, is_inbound, async move {
             super::socket::configure_socket(&stream, &TIMING)?;
             expect_greeting(&mut stream).await?;
             stream.write_u8(GREETING).await?;
@@ -143,7 +143,7 @@ impl DatagramTunnels {
     fn start_tunnel(
         &self,
         remote: SocketAddr,
-        is_accepted: bool,
+        is_inbound: bool,
         opening: impl Future<Output = io::Result<TcpStream>> + Send + 'static,
     ) {
         let mut tunnels = lock(&self.by_remote);
@@ -151,13 +151,13 @@ impl DatagramTunnels {
         let same_direction = || {
             tunnels
                 .iter()
-                .filter(|(_, tunnel)| tunnel.is_accepted == is_accepted)
+                .filter(|(_, tunnel)| tunnel.is_inbound == is_inbound)
         };
-        let accepted_from_same_host =
-            same_direction().filter(|(other, _)| is_accepted && other.ip() == remote.ip());
+        let inbound_from_same_host =
+            same_direction().filter(|(other, _)| is_inbound && other.ip() == remote.ip());
         if tunnels.contains_key(&remote)
             || same_direction().count() >= TUNNELS_MAX
-            || accepted_from_same_host.count() >= TUNNELS_PER_ADDRESS_MAX
+            || inbound_from_same_host.count() >= TUNNELS_PER_ADDRESS_MAX
         {
             return;
         }
@@ -178,7 +178,7 @@ impl DatagramTunnels {
         });
         let tunnel = Tunnel {
             queue,
-            is_accepted,
+            is_inbound,
             _task: AbortOnDropHandle::new(task),
         };
         tunnels.insert(remote, tunnel);

@@ -71,8 +71,9 @@ pub(in crate::pull) struct PartsReader {
     /// Verifies the whole file, if it has a digest and the client reads all of it. It becomes
     /// `None` once the last byte has been read.
     verifier: Option<FileDigestVerifier>,
-    /// The offset and the time at which the client began to read, for the summary in the log.
+    /// The offset at which the client began to read, for the summary in the log.
     start_offset: u64,
+    /// When the client began to read, for the same summary.
     started_at: Instant,
     /// The number of bytes of the range that have not been read yet.
     remaining_bytes: u64,
@@ -132,9 +133,12 @@ impl PartsReader {
             download,
         } = &file;
         let sees_all_bytes = hasher.is_some() || request.is_whole();
-        let expected_digest = request.task.content().filter(|_| sees_all_bytes);
-        // Pieces from peers are hashed on arrival, so that the verifier can skip them. But if the
-        // client has sent `Cache-Control: no-cache`, the verifier hashes all bytes itself.
+        let file_digest = request.task.content();
+        let expected_digest = file_digest.filter(|_| sees_all_bytes);
+        // A part has no digest, so its pieces would not have to pass through SHA-256. Those from
+        // peers do so on arrival anyway, because the verifier can then use their midstates instead
+        // of hashing them. But if the client has sent `Cache-Control: no-cache`, the verifier
+        // hashes all bytes itself.
         let hashes_on_arrival = expected_digest.is_some() && !request.intent.has_sent_no_cache;
         download
             .hashes_pieces_on_arrival
@@ -267,8 +271,7 @@ impl PartsReader {
     }
 
     /// Starts fetching parts ahead: one, or more if the upstream is faster with more connections.
-    /// While the disk is too slow, a part that would not fit in memory is not fetched until the
-    /// client reaches it.
+    /// While the disk is too slow, the available memory limits their number too.
     fn fetch_ahead(&mut self) {
         let FileInParts {
             pulls,
@@ -296,7 +299,7 @@ impl PartsReader {
             let write_buffer_bytes = pulls.context.store.buffer_limit_if_disk_is_behind();
             // While the disk is too slow, the parts of all clients must fit in half of the write
             // buffer, the memory for pieces that are not written yet. The other half is left to
-            // preheats.
+            // preheats. This limit does not apply if the buffer is smaller than a single part.
             let exceeds_limit = write_buffer_bytes
                 .is_some_and(|limit| limit >= part_bytes && bytes_in_use > limit / 2);
             if offset >= range.end || exceeds_limit {
@@ -376,7 +379,7 @@ struct PendingPart {
 struct FileInParts {
     pulls: Arc<Pulls>,
     request: Arc<BlobRequest>,
-    /// What the pulls of all parts share, such as the byte counts (`account`) and the rate limit.
+    /// What the pulls of all parts share, such as the byte counts and the bandwidth limit.
     download: Arc<Download>,
 }
 
@@ -455,21 +458,20 @@ impl FileInParts {
     /// which one is wrong. Their next pulls use only the upstream.
     fn discard_parts(&self) {
         let Self { pulls, request, .. } = self;
-        // `avoid_peers` takes the *statements* that members have signed about a task's pieces, so
-        // that the member that supplied wrong bytes can be found later. Without the task's blob in
-        // the cache, there are none.
-        let no_statements = Vec::new;
+        // `avoid_peers` takes the proofs of a task's pieces, so that the member that supplied wrong
+        // bytes can be found later. Without the task's blob in the cache, there are none.
+        let no_proofs = Vec::new;
         // A range whose digest is verified begins after the file's first byte only if
         // `open_after_truncation` has opened it. The earlier bytes then came from the task of the
         // whole file, and the wrong bytes may have been among them.
         if request.range.start > 0 {
-            pulls.integrity.avoid_peers(request.task, no_statements);
+            pulls.integrity.avoid_peers(request.task, no_proofs);
         }
         for (part, _) in parts_of(request.task, request.length, pulls.sizes()) {
             match pulls.find_complete(&part) {
                 Some(blob) => distrust::discard_poisoned(pulls, &blob),
                 // The part was evicted here, but peers may still have it.
-                None => pulls.integrity.avoid_peers(part, no_statements),
+                None => pulls.integrity.avoid_peers(part, no_proofs),
             }
         }
     }
