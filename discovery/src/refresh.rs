@@ -10,9 +10,9 @@ pub const WAIT_MIN: Duration = Duration::from_millis(500);
 /// The maximum delay, since operators forget to lower the TTL before moving a service.
 pub const WAIT_MAX: Duration = Duration::from_secs(300);
 
-/// Maximum jitter, so that agents that share a resolver do not all query when its record expires.
-/// It is small enough that a changed record takes effect within the TTL plus one second, including
-/// the time for the DNS query.
+/// The time over which jitter spreads the queries of agents that share a resolver, so that they do
+/// not all query when its record expires. It is small enough that a changed record takes effect
+/// within the TTL plus one second, including the time for the DNS query.
 pub const SPREAD: Duration = Duration::from_millis(250);
 
 /// Returns the delay after a DNS response with this `ttl`. `jitter` is the fraction of `SPREAD`

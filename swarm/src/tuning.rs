@@ -33,9 +33,9 @@ pub(crate) const FAR_FASTER_FACTOR: u32 = 3;
 #[serde(deny_unknown_fields)]
 pub struct Tuning {
     // === the home: leases ===
-    /// The usual limit on the concurrent runs of a task, over all members. It applies unless its
-    /// upstream is known to limit the rate of each connection. More would share a slow link so
-    /// thinly that each piece arrives late.
+    /// The usual limit on the concurrent runs of a task, over all members. More runs would share a
+    /// slow link so thinly that each piece arrives late. The limit applies unless the upstream is
+    /// known to limit the rate of each connection.
     pub fetchers: usize,
     /// The higher limit that replaces `fetchers` for a task whose upstream limits the rate of each
     /// connection. At the 85 MB/s of a connection to S3, this many fill 10 Gb/s.
@@ -79,9 +79,9 @@ pub struct Tuning {
     pub urgent_retry_delay: Duration,
 
     // === the downloader and the upstream ===
-    /// No new lease is requested while a fetched piece has waited longer than this for a neighbour
-    /// to download it. Such a wait shows that the uplink is slow or the neighbours are busy. The
-    /// current run continues, because pausing it costs time on fast links.
+    /// A fetched piece is *unshared* until a neighbour has it. No new lease is requested while a
+    /// piece has been unshared for longer than this, which shows that the uplink is slow or the
+    /// neighbours are busy. The current run continues, because pausing it costs time on fast links.
     #[serde(rename = "taken_within")]
     pub unshared_piece_wait_max: Duration,
     /// Concurrent runs of a node at one upstream, unless a reader is waiting or more runs raise the
@@ -119,14 +119,15 @@ pub struct Tuning {
     /// senders are slow. At the limit, this node declines a further turn, because saving that turn
     /// for later would leave one of the sender's concurrent uploads unused.
     pub downloads: usize,
-    /// Limit on the pieces in flight in addition to `uploads` or `downloads`, which a node adds
-    /// when latency is high relative to transfer time. A 10 Gb/s link carries this many pieces of
-    /// 256 KiB in 2.5 ms.
+    /// When latency is high relative to transfer time, a node exceeds `uploads` and `downloads` by
+    /// up to this many pieces in flight. A 10 Gb/s link carries this many pieces of 256 KiB in
+    /// 2.5 ms.
     #[serde(rename = "more_in_flight")]
     pub extra_in_flight_max: usize,
     /// A batch has as many pieces as its sender delivers in this time. The receiver passes them on
     /// only when all have arrived, so until then other peers must still get them from the sender. A
-    /// longer time therefore makes the sender upload more pieces twice, but it saves CPU time.
+    /// longer time therefore makes the sender upload more pieces to a second peer, but it saves CPU
+    /// time.
     pub batch_time: Duration,
 }
 

@@ -153,6 +153,7 @@ fn start(job: JobRequest, preheats: &Arc<Preheats>) -> AdminResponse {
         Ok(PreheatStartOutcome::Started(id) | PreheatStartOutcome::RecentlySucceeded(id)) => {
             match preheats.status_of(&id) {
                 Some(status) => json_response(StatusCode::OK, &job_reply(&status)),
+                // Meanwhile the preheat has been cancelled, or pushed out of the bounded history.
                 None => error_response(
                     StatusCode::NOT_FOUND,
                     "the job was dropped immediately; try again",
@@ -164,12 +165,13 @@ fn start(job: JobRequest, preheats: &Arc<Preheats>) -> AdminResponse {
 }
 
 fn job_reply(status: &PreheatStatus) -> JobReply<'_> {
-    let state = match status.status {
+    let phase = &status.status;
+    let state = match phase {
         PreheatPhase::Running => "PENDING",
         PreheatPhase::Success => "SUCCESS",
         PreheatPhase::Failed => "FAILURE",
     };
-    let failure = (status.status == PreheatPhase::Failed).then_some(JobFailure {
+    let failure = (*phase == PreheatPhase::Failed).then_some(JobFailure {
         state,
         error: &status.error_msg,
         results: [],

@@ -198,8 +198,8 @@ impl AdminState {
         }
     }
 
-    /// Returns the bytes that this node has received from upstreams and from each peer, for
-    /// `/api/v1/sources`.
+    /// Returns the bytes that this node has received from upstreams of any kind and from each peer,
+    /// for `/api/v1/sources`.
     fn traffic_totals(&self) -> serde_json::Value {
         let traffic = self.traffic();
         let totals = TrafficTotals {
@@ -208,7 +208,7 @@ impl AdminState {
             bytes_by_peer: traffic.by_peer,
         };
         let mut json = serde_json::json!(totals);
-        // These are the bytes that this node has downloaded from peers only to serve other nodes.
+        // *Spare* bytes are those that this node has downloaded from peers only to serve others.
         json["spare_bytes"] = traffic.for_other_nodes.into();
         json["cross_zone_bytes"] = traffic.from_other_zones.into();
         json
@@ -236,15 +236,13 @@ impl AdminState {
             .as_ref()
             .map(|gossip| gossip.progress_by_task())
             .unwrap_or_default();
-        self.metrics
-            .known_tasks
-            .set(gauge(progress_by_task.len() as u64));
-        self.metrics.holders.set(gauge(
-            progress_by_task
-                .values()
-                .map(|holders| holders.len() as u64)
-                .sum(),
-        ));
+        let gossiped_task_count = progress_by_task.len() as u64;
+        self.metrics.known_tasks.set(gauge(gossiped_task_count));
+        let holders_summed_over_tasks: u64 = progress_by_task
+            .values()
+            .map(|holders| holders.len() as u64)
+            .sum();
+        self.metrics.holders.set(gauge(holders_summed_over_tasks));
         let alone_status = self
             .gossip
             .as_ref()
@@ -396,8 +394,8 @@ impl AdminState {
             "/api/v1/cluster" => json(&self.collect_node_reports().await),
             // The old and the new agent of a hot restart share this port. The startup probe of the
             // new agent's pod may therefore reach the old one, and must not succeed there. That
-            // probe has the query `started`. `stop_clients` is cancelled once this agent stops
-            // accepting clients.
+            // probe has the query `started`. The token `stop_clients` is cancelled once this agent
+            // stops accepting clients.
             "/livez"
                 if request.uri().query() == Some("started") && self.stop_clients.is_cancelled() =>
             {
@@ -437,6 +435,7 @@ impl AdminState {
                     .runtime_requests
                     .latest_per_runtime_and_registry(),
             ),
+            // This is the model hub from which preheats download.
             "/api/v1/hub" => json(&serde_json::json!({"url": self.preheats.redacted_hub_url()})),
             "/api/v1/folders" => json(&self.hold.space_used_by_folders().to_json()),
             "/api/v1/holdings" => json(&self.announced_progress()),

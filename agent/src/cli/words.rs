@@ -42,7 +42,7 @@ pub(super) fn json_name(variant: impl Serialize) -> String {
     json!(variant).as_str().unwrap_or_default().to_owned()
 }
 
-/// Abbreviates a digest or the name of a task.
+/// Abbreviates a digest, or a task's ID such as `sha256:...` or `file:...`.
 pub(super) fn abbreviate(digest_or_task: &str) -> &str {
     digest_or_task
         .get(..SHORT_DIGEST_CHARS)

@@ -77,8 +77,8 @@ pub(super) async fn keep_scrubbing(context: &HoldContext, interval: Option<Durat
 async fn scrub(context: &HoldContext, limit: &RateLimit) -> Result<(), DiskError> {
     let files_by_key = context.run_disk_work(|disk| {
         let mut files_by_key = BTreeMap::<String, Vec<HeldFile>>::new();
-        // An entry's *record* lists what has been fetched for it. Files that are in the cache have
-        // no key, and are left to the cache's own scrub.
+        // An entry's *record* lists what has been fetched for it. Some entries stay in the cache
+        // and have no folder. Their files have an empty key, and are left to the cache's own scrub.
         for record in disk
             .entry_names()?
             .iter()
@@ -99,8 +99,8 @@ async fn scrub(context: &HoldContext, limit: &RateLimit) -> Result<(), DiskError
         }
         let pulls = context.preheats.pulls.clone();
         let discard = context.run_disk_work(move |disk| {
-            // The file may have been deleted or written anew while it was read. So `is_intact`
-            // hashes it once more.
+            // The file may have been deleted or written anew while it was read. So it is discarded
+            // only if it is still marked as complete, and fails a second check of its hash.
             if !disk.is_complete_and_undamaged(&key) || disk.is_intact(&key) {
                 return Ok(());
             }

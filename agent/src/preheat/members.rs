@@ -41,7 +41,8 @@ pub(super) async fn tell_to_fetch(
                 .iter()
                 .find(|successor| successor.gossip_address == member.gossip_address)
             {
-                // A member whose release does not support the command is in both lists.
+                // A member whose darter version lacks the command is in `unsupported` and in
+                // `failed`.
                 report.failed.retain(|peer| *peer != member.peer_address);
                 report
                     .unsupported
@@ -68,11 +69,11 @@ pub(super) async fn keep(
     name: &ImageName,
     copies: u8,
 ) -> Result<(), KeepError> {
-    let Some(restarts) = member_reports else {
+    let Some(reports) = member_reports else {
         return images.keep(name, copies).await;
     };
     for _ in 0..REPEATS_MAX {
-        let members_before = restarts.roster_after_restarts().await;
+        let members_before = reports.roster_after_restarts().await;
         let Err(error) = images.keep(name, copies).await else {
             return Ok(());
         };
@@ -84,7 +85,7 @@ pub(super) async fn keep(
                 .filter(|member| silent.contains(&member.peer_address));
             wait_for_successors_of(member_reports, silent.copied().collect()).await;
         }
-        let members_after = restarts.roster_after_restarts().await;
+        let members_after = reports.roster_after_restarts().await;
         let has_newcomer = members_after
             .other_members
             .keys()

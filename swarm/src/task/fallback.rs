@@ -4,9 +4,9 @@
 //! Every wait for a peer has a time limit. After that, the reader's next piece comes from the
 //! upstream, which is the *fallback*. The piece is fetched under an *urgent* lease, or without a
 //! lease if no home responds. The home grants an urgent lease regardless of its limits on runs,
-//! unless it knows a holder of the piece that has not failed this node. No fallback is needed while
-//! another member is fetching the piece and makes progress. The home signals that case with
-//! `PullPieceResponse::Wait`.
+//! unless the piece has a holder that is not banned and about which this node has not recently
+//! complained. No fallback is needed while another member is fetching the piece and makes progress.
+//! The home signals that case with `PullPieceResponse::Wait`.
 //!
 //! `Downloader::link` is the pull's state towards its home, and makes the calls. A pull is
 //! *homeless* if it has no home to call. `Downloader::stalled` times the readers' waits for pieces
@@ -160,8 +160,8 @@ impl Downloader {
     /// Starts the fallbacks that readers need.
     pub(super) fn drive_fallback(&mut self, now: Instant) {
         if self.link.is_homeless() {
-            // A pull is homeless if the node is isolated, or if the blob has failed its digest
-            // check in an earlier pull.
+            // A pull has no homes if it must use only the upstream, as when the node is isolated,
+            // or the blob has failed its digest check in an earlier pull.
             return self.fetch_without_home(now);
         }
         self.complain_about_stalled_peers(now);
@@ -186,7 +186,7 @@ impl Downloader {
             .into_iter()
             .map(|waiting| waiting.piece)
             .collect();
-        awaited.retain(|piece| self.pieces.offer_count(*piece) > 0);
+        awaited.retain(|piece| self.is_offered(*piece));
         for piece in self
             .stalled
             .take_overdue(awaited.into_iter(), &self.tuning, now)
@@ -205,9 +205,11 @@ impl Downloader {
             };
             // `Unreachable` is also the error for a peer that is alive but has not delivered in
             // time.
-            let kind = Some(ErrorKind::Unreachable);
-            let was_turn_requested = neighbour.record_turn_failure(kind, now, &mut self.rng);
+            let error_kind = Some(ErrorKind::Unreachable);
+            let was_turn_requested = neighbour.record_turn_failure(error_kind, now, &mut self.rng);
             if was_turn_requested {
+                // The pull may ask another peer for a turn instead, even while it waits for a
+                // download slot.
                 self.turn_requests.failures_to_replace += 1;
                 self.actions.push_back(Action::WithdrawTurnRequest { peer });
             }
@@ -216,7 +218,7 @@ impl Downloader {
             for piece in batch_starts {
                 failed_batches.extend(neighbour.record_batch_failure(
                     piece,
-                    kind,
+                    error_kind,
                     now,
                     &mut self.rng,
                 ));
@@ -231,8 +233,8 @@ impl Downloader {
                 let missing = offered
                     .into_iter()
                     .filter(|piece| !self.pieces.stored().contains(*piece));
-                let pieces = PieceRange::gather(missing);
-                self.blame(peer, pieces, ErrorKind::NotFound);
+                let missing_ranges = PieceRange::gather(missing);
+                self.blame(peer, missing_ranges, ErrorKind::NotFound);
             } else {
                 self.blame(
                     peer,

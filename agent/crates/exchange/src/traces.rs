@@ -132,7 +132,7 @@ impl Traces {
         self.enqueue(task, puller, id_unless_root, build);
     }
 
-    /// Ends the trace with the root span of the pull.
+    /// Records the root span, which covers the whole pull.
     pub fn record_root_span(
         &self,
         task: &TaskId,

@@ -3,9 +3,9 @@
 //! Published blobs, which are the complete ones under `blobs/`, are accepted if their file has the
 //! right length, and their pieces are verified when they are read. The pieces of partial blobs,
 //! under `partial/`, are verified here for up to [`VERIFY_TIME_MAX`], and the rest when they are
-//! read. A blob has two files: the data file with its bytes, and its journal. All pieces that a
-//! journal lists are intact after `kill -9`. After a power cut, some may be corrupt, and are
-//! dropped when their verification fails.
+//! read. A blob has two files: the data file with its bytes, and its journal, with a *record*
+//! for each stored piece. All pieces that a journal lists are intact after `kill -9`. After a power
+//! cut, some may be corrupt, and are dropped when their verification fails.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -111,7 +111,8 @@ pub(super) fn recover(
         last_used,
     } in recovered
     {
-        // `PieceOrigin::Disk` counts only the pieces of incomplete blobs.
+        // In the metrics, the origin `Disk` means a piece of an incomplete blob that has survived a
+        // restart.
         if area == CacheArea::Partial {
             for _ in stored_pieces.iter() {
                 context.metrics.record_piece_stored(PieceOrigin::Disk);
@@ -134,9 +135,9 @@ fn recover_blob(
 ) -> io::Result<Option<RecoveredBlob>> {
     let arrangement = classify(found);
     if arrangement == FileArrangement::HalfMoved {
-        directory
-            .relocate(CacheArea::Partial, CacheArea::Blobs, &digest)?
-            .sync()?;
+        let changed_directories =
+            directory.relocate(CacheArea::Partial, CacheArea::Blobs, &digest)?;
+        changed_directories.sync()?;
     }
     let (area, other_area) = match arrangement {
         FileArrangement::Published | FileArrangement::HalfMoved => {
@@ -210,9 +211,9 @@ fn recover_partial(
     let mut stored_pieces = Bitmap::new(files.geometry.pieces());
     let mut dropped = 0_u32;
     for (piece, _) in files.proofs()? {
-        let ignore_chunk = |_: &[u8]| {};
+        let discard_read_bytes = |_: &[u8]| {};
         let defers_verification = Instant::now() >= deadline;
-        if defers_verification || verify::check_on_disk(&files, piece, ignore_chunk).is_ok() {
+        if defers_verification || verify::check_on_disk(&files, piece, discard_read_bytes).is_ok() {
             stored_pieces.insert(piece);
         } else {
             dropped += 1;

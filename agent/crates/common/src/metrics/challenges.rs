@@ -2,7 +2,8 @@
 //!
 //! Such a demand, a *challenge*, is a normal step of a pull. So it does not count as a miss, which
 //! is a request that has failed or bypassed the swarm. But a client without credentials simply
-//! gives up, and the challenge is then the only trace of its pull.
+//! gives up, and the challenge is then the only trace of its pull. A challenge counts as *answered*
+//! once the registry has accepted a later request.
 
 use std::collections::VecDeque;
 use std::sync::Mutex;

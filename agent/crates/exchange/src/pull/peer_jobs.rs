@@ -37,6 +37,7 @@ pub(super) async fn fetch_pieces(
 ) -> PullEvent {
     let context = &pulls.context;
     let blob = &handle.blob;
+    // If a file is pulled in parts or segments, all its pulls share one `download`.
     let bandwidth_limit = &handle.download.bandwidth_limit;
     let task = *blob.task();
     let first_piece @ PieceIndex(first_index) = pieces.first;
@@ -50,7 +51,8 @@ pub(super) async fn fetch_pieces(
     let batch_bytes = batch::length_in_bytes(blob.geometry(), pieces);
     let buffer = context.store.buffers().take(batch_bytes as usize);
     // `content()` is the digest of the task's bytes, if the task has one. A part has none, but its
-    // pieces may still have to pass through SHA-256, to check the digest of the whole file.
+    // pieces may still have to pass through SHA-256, to check the digest of the whole file. In
+    // either case the request may ask for midstates, so that the pieces can be hashed on arrival.
     let needs_sha256 = task.content().is_some()
         || handle
             .download
@@ -106,8 +108,8 @@ pub(super) async fn fetch_pieces(
         }
         pulls.peer_traffic.record_bytes_from(peer.addr, length);
         handle.download.account.add_bytes_from_peer(peer.id, length);
-        let fetcher = proof.signer.node();
-        handle.piece_log.record_arrival(*piece, fetcher);
+        let upstream_fetcher = proof.signer.node();
+        handle.piece_log.record_arrival(*piece, upstream_fetcher);
         bandwidth_limit.record_bytes(length);
     }
     let write = blob.write_pieces(received, PieceOrigin::Peer);

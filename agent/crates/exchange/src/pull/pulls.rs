@@ -161,7 +161,8 @@ impl Pulls {
     }
 
     /// Opens a blob for writing, and claims cache space for `wanted_bytes`. That is the size of the
-    /// pieces that the caller is going to pass to `Blob::mark_wanted`.
+    /// pieces that the caller is going to pass to `Blob::mark_wanted`, for which the store then
+    /// reserves space. Fails if the disk hangs.
     pub(super) async fn open_blob_and_claim_space(
         &self,
         task: TaskId,
@@ -208,11 +209,12 @@ impl Pulls {
         let PullContext {
             tracker, node_key, ..
         } = &self.context;
-        tracker.search.find(task, node_key.id())
+        let caller = node_key.id();
+        tracker.search.find(task, caller)
     }
 
     /// Returns whether the cache has a piece of a task, or a peer has announced that it has or is
-    /// pulling the task. Sends no request.
+    /// pulling the task. Sends no request, and does not mark the blob as used.
     pub(super) fn is_cached_or_announced(&self, task: &TaskId) -> bool {
         let stored = self.context.store.peek(task);
         stored.is_some_and(|(_, pieces)| !pieces.is_empty())

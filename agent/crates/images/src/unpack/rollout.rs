@@ -91,7 +91,8 @@ impl Rollouts {
     }
 
     /// Announces the new images that this node's containerd pulls. It starts from the manifests
-    /// that registries serve to any client of this agent, and waits for containerd to store each.
+    /// that registries serve to any client of this agent, by tag or by digest, and waits for
+    /// containerd to store each. Indexes are left out.
     pub(crate) async fn announce_images_being_pulled(&self) {
         if !self.repositories.unpacks_any() {
             return;
@@ -117,9 +118,9 @@ impl Rollouts {
             .await;
     }
 
-    /// Returns the plan for a manifest that a registry has served as an image, once containerd has
-    /// stored it. Returns `None` if the manifest is not new or has no plan, or if `unpack` is not
-    /// set for its repository.
+    /// Returns the plan for a manifest that a registry has served from the repository `scope`, once
+    /// containerd has stored it. Returns `None` if the manifest is not new or has no plan, or if
+    /// `unpack` is not set for its repository.
     ///
     /// The plan cannot name another repository's private layer, because a registry checks that the
     /// layers of an image's manifest are in the manifest's own repository.

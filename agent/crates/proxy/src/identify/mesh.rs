@@ -34,10 +34,10 @@ const WORKLOAD_HEADERS: [&str; 2] = ["baggage", "sw8"];
 /// SkyWalking and Jaeger.
 const WORKLOAD_PREFIXES: [&str; 3] = ["ot-baggage-", "sw8-", "uberctx-"];
 
-/// Headers that describe the hop to the agent, and that come along with [`GATEWAY_HEADERS`]. They
-/// are listed one by one, because the prefix `x-forwarded-` would also match the credentials that
-/// some gateways pass on.
-const HOP_HEADERS: [&str; 3] = [
+/// The headers that describe the hop to the agent, besides [`GATEWAY_HEADERS`] (such as `via` and
+/// `x-forwarded-for`) and `x-forwarded-proto`. They are listed one by one, because the prefix
+/// `x-forwarded-` would also match the credentials that some gateways pass on.
+const OTHER_HOP_HEADERS: [&str; 3] = [
     "x-forwarded-port",
     "x-forwarded-scheme",
     "x-forwarded-server",
@@ -48,7 +48,8 @@ const HOP_HEADERS: [&str; 3] = [
 /// The headers of a gateway (a reverse proxy in front of the agent) are removed too if the request
 /// has a mesh's header. On the port for pods (`endpoints.listen`, `Inbound::endpoints_only`) they
 /// are always removed, because a mesh might have added them without any header of its own.
-/// Otherwise they come from the operator's gateway, and stay because an upstream may rely on them.
+/// Otherwise they come from the operator's gateway and not from a mesh. They then stay, because an
+/// upstream may rely on them, as when a registry builds its realm's URL from them.
 pub(super) fn strip(request: &mut Parts, inbound: &Inbound) {
     let may_have_passed_mesh = inbound.endpoints_only || request.headers.keys().any(is_mesh_header);
     let is_added_by_mesh = |name: &HeaderName| {
@@ -81,7 +82,7 @@ fn identifies_workload(name: &HeaderName) -> bool {
 
 fn describes_hop(name: &HeaderName) -> bool {
     let text = name.as_str();
-    name == FORWARDED_SCHEME || GATEWAY_HEADERS.contains(&text) || HOP_HEADERS.contains(&text)
+    name == FORWARDED_SCHEME || GATEWAY_HEADERS.contains(&text) || OTHER_HOP_HEADERS.contains(&text)
 }
 
 #[cfg(test)]

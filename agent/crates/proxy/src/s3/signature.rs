@@ -11,8 +11,8 @@ use http::{HeaderMap, HeaderName, Uri};
 /// How long S3 accepts a signature in a header, counted from the request's date.
 const HEADER_SIGNATURE_LIFETIME: Duration = Duration::from_secs(15 * 60);
 
-/// The time that a session of a directory bucket (S3 Express One Zone) is assumed to have left. A
-/// session lasts five minutes, and the request does not say when it began.
+/// The time that a session of a directory bucket (S3 Express One Zone) is assumed to have left at
+/// the request's date. A session lasts five minutes, and the request does not say when it began.
 const BUCKET_SESSION_TIME_LEFT: Duration = Duration::from_secs(60);
 
 /// The header with the token of a directory bucket's session.
@@ -96,7 +96,8 @@ impl<'a> Signature<'a> {
     }
 }
 
-/// Returns whether a request has an S3 signature of any version.
+/// Returns whether a request has an AWS signature of version 4 or 2, in `Authorization` or in its
+/// URL. A presigned URL is recognised by the access key that it names.
 pub(crate) fn is_signed(url: &Uri, headers: &HeaderMap) -> bool {
     let access_key_parameters = ["X-Amz-Credential", "AWSAccessKeyId"];
     is_signed_in_authorization(headers)

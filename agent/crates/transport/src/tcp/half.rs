@@ -143,13 +143,15 @@ impl TcpSendHalf {
 
     /// Ends the direction. If a `write` has left bytes unsent, closes the connection instead.
     pub(crate) fn finish(&mut self) {
-        let has_passed_all_data = !self.has_unsent_bytes;
+        let has_written_all_data = !self.has_unsent_bytes;
         self.shared
-            .with(|conn| conn.end_sending(has_passed_all_data));
+            .with(|conn| conn.end_sending(has_written_all_data));
     }
 
-    /// Waits until the peer has received all data, has asked this side to stop sending, or has sent
-    /// data that is still unread. No other tokio task may be reading from the connection meanwhile.
+    /// Waits until the peer has acknowledged all data, or has asked this side to stop sending. The
+    /// wait also ends if the peer has sent data that is still unread, because the acknowledgement
+    /// cannot be read before that data. No other tokio task may be reading from the connection
+    /// meanwhile.
     pub(crate) async fn wait_for_delivery(&mut self) -> Result<(), NetError> {
         poll_fn(|cx| self.shared.poll(|conn| conn.poll_acknowledged(cx))).await
     }
