@@ -25,9 +25,9 @@ pub enum Mark {
     /// On [`PullPieceRequest::lacking`]: the caller wants only these pieces, and a reader is
     /// waiting for them.
     Only,
-    /// On [`PullPieceRequest::lacking`]: the caller cannot resume an interrupted download from
-    /// the registry, so its next request there may be its last. The lease should therefore cover as
-    /// much as one request can fetch.
+    /// On [`PullPieceRequest::lacking`]: the caller's next request to the registry may be the last
+    /// that succeeds, for example because its token is about to expire. The lease should therefore
+    /// cover as much as one request can fetch.
     Last,
     /// On [`RegisterRequest::runs`]: the registry serves the blob only whole, in a single response.
     Whole,
@@ -118,8 +118,8 @@ pub struct PullPieceRequest {
     /// The pieces that the caller holds, if any.
     pub have: Option<Bitmap>,
     /// Wanted pieces that none of the caller's neighbours offers, in at most [`Self::LACKING_MAX`]
-    /// runs. The `urgent` piece is also listed if a single neighbour offers it but does not serve
-    /// it.
+    /// runs. The `urgent` piece is also listed if only one neighbour offers it, and that neighbour
+    /// does not serve it.
     ///
     /// The list may carry [`Mark`]s. The crate `swarm` encodes further hints as empty runs, such as
     /// the desired length of a lease, and an implementation of `Tracker` may ignore those. The

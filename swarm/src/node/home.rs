@@ -179,6 +179,7 @@ impl Node {
                     // fails. Only a holder can then supply the blob, so leases wait longer for the
                     // search.
                     Some(_) if request.release => searches.record_unfinished_lease(&request.task),
+                    // The member is fetching already, so leases stop waiting for the search.
                     Some(_) => searches.record_upstream_fetch(request.task, now),
                     None => {}
                 }
@@ -245,10 +246,9 @@ impl Node {
         } = &mut self.home;
         let watched = home.members_to_watch(now);
         let watches_members = !watched.is_empty();
-        home.handle_pulse(
-            packet_counts.poll_active_members(watched, |node| view.packets_received_from(node)),
-            now,
-        );
+        let heard_since_last_pulse =
+            packet_counts.poll_active_members(watched, |node| view.packets_received_from(node));
+        home.handle_pulse(heard_since_last_pulse, now);
         self.send_updates(view, now);
         watches_members || !self.home.calls_awaiting_search.is_empty()
     }

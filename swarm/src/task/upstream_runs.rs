@@ -1,6 +1,6 @@
 //! The state of the runs that this node fetches from the upstream, and the reports that the home
-//! gets about them. `run` has the state of one run, `runs` starts and ends runs, `events` handles
-//! their responses, `hedge` replaces slow ones, and `tail` speeds up a long one.
+//! gets about them. `run` has the state of one run, `runs` decides when runs start and end,
+//! `events` handles their responses, `hedge` replaces slow ones, and `tail` speeds up a long one.
 //!
 //! A run is read on *credit*: the code that does the IO reads only the pieces that
 //! [`Action::ReadBatch`] allows. A piece is *in flight* from that permission until it is stored.
@@ -43,7 +43,7 @@ pub const READ_AHEAD_BATCHES_MAX: u32 = READ_AHEAD_PIECES;
 
 /// Limit on concurrent runs for partial reads, in which clients want only ranges of the blob. A
 /// `Register` call lists this node's runs, so that a new home can grant leases for them. The limit
-/// is one less than that call can list, because one more run may overlap with the others.
+/// is one less than that call can list, because `may_start_any_run` allows one extra run.
 const PARTIAL_READ_RUNS_MAX: usize = RegisterRequest::RUNS_MAX - 1;
 
 const _: () = assert!(
@@ -71,8 +71,9 @@ pub(super) struct UpstreamRuns {
     may_fetch_tails: bool,
     /// Whether a tail run has failed in a way that the next one would too.
     refuses_tails: bool,
-    /// The rate of the last run that has finished or was hedged, in pieces per [`times::TIMEOUT`].
-    /// A rate in that unit is called a *pace*.
+    /// The rate that `hedge` takes as usual when it judges whether a run is slow: that of the last
+    /// run that has finished or was hedged. The unit is pieces per [`times::TIMEOUT`], and a rate
+    /// in that unit is called a *pace*.
     usual_pieces_per_timeout: Option<u32>,
     /// The number of waiting readers in a partial read, and 0 in other pulls. Each would have a
     /// request of its own without the agent, so each may have a run.
@@ -388,9 +389,10 @@ impl UpstreamRuns {
             // This run was already under way when another run was told to pause. The registry may
             // tell many runs to pause at once, and only the first of them counts as a failure.
             Some(pause) if self.paused_at.is_some_and(|at| state.started_at < at) => {
-                // The agent delays a client's response headers for at most `HEADERS_DELAY_MAX`. If
-                // the pause would last until then, the upstream counts as failing now. The pull can
-                // then give up while the client can still be sent the upstream's 429 or 503.
+                // Early in a pull, the agent holds back a client's response headers while it waits
+                // for the first bytes (`retry::HEADERS_DELAY_MAX`). If the pause would use up that
+                // wait, the upstream counts as failing now. The pull can then give up while the
+                // client can still be sent the upstream's 429 or 503.
                 self.retry_policy.mark_failing_if_long_pause(pause, now);
                 self.retry_policy.defer_requests_until(now + pause);
             }
@@ -616,9 +618,9 @@ impl UpstreamRuns {
     /// Ends all runs, because the task is complete.
     pub(super) fn stop_all(&mut self, actions: &mut VecDeque<Action>) {
         for (run, state) in std::mem::take(&mut self.runs) {
-            // A lease is released only if its run has unreported pieces, which the release then
-            // reports. Any other lease ends by itself, once the home learns that all pieces of that
-            // lease are stored.
+            // A lease is released only if its run has unreported pieces, which the module `link`
+            // adds to the same report. Any other lease ends by itself, once the home learns that
+            // all pieces of that lease are stored.
             self.queue_release(state.lease.filter(|_| state.has_unreported_pieces), None);
             let has_response_left =
                 state.next_piece < state.pieces.end() || state.extent == ResponseExtent::BeyondRun;
@@ -718,7 +720,7 @@ impl UpstreamRuns {
 /// A report that is due for a run.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct RunReport {
-    /// `None` if the run has made no progress that would renew the lease.
+    /// The lease to renew or release. `None` if the run's response has begun and then stalled.
     pub(super) lease: Option<LeaseId>,
     /// Whether the report gives the lease back.
     pub(super) release: bool,

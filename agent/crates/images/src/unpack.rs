@@ -42,8 +42,8 @@ const JOBS_MAX: usize = 16;
 /// The timeout for one image, including its waits for other images and for containerd's pulls.
 const JOB_TIMEOUT: Duration = Duration::from_secs(3600);
 
-/// How long containerd has to respond to a query, or to delete leases, after which it collects
-/// their snapshots.
+/// How long containerd has to respond to a query, or to delete leases and garbage-collect their
+/// snapshots.
 const RUNTIME_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How often the agent deletes the leases in containerd that it no longer needs, or that it must
@@ -112,8 +112,8 @@ impl Unpacker {
     }
 
     async fn execute(&self, plan: &UnpackPlan, state: &watch::Sender<UnpackState>) -> UnpackState {
-        let job = match self.connect().await {
-            Ok(job) => job,
+        let runner = match self.connect().await {
+            Ok(runner) => runner,
             Err(reason) => return UnpackState::Skipped(reason),
         };
         // The plan may come from another member, so `steps` also validates it.
@@ -126,7 +126,7 @@ impl Unpacker {
             return UnpackState::Skipped(format!("{JOBS_MAX} images are waiting already"));
         };
         let _job_lock = self.job_lock.lock().await;
-        match job.run(&steps, state).await {
+        match runner.run(&steps, state).await {
             Ok(()) => UnpackState::Done,
             // The disk has too little free space, or the agent cannot see how much it has, because
             // the configured directory of blobs is not this containerd's.
@@ -137,9 +137,7 @@ impl Unpacker {
         }
     }
 
-    /// Connects to containerd, or returns why this node cannot unpack. An `UnpackJob` is only that
-    /// connection with the settings. It is not tied to an image, and so also serves for queries and
-    /// sweeps.
+    /// Connects to containerd, or returns why this node cannot unpack.
     async fn connect(&self) -> Result<UnpackJob, String> {
         let paths = self.socket_and_blobs_dir.as_ref();
         let (socket, blobs_dir) = paths.ok_or("unpack.enabled is not set")?;
@@ -214,19 +212,19 @@ impl Unpacker {
         if self.socket_and_blobs_dir.is_none() {
             return;
         }
-        let mut connected_job = None;
+        let mut connected_runner = None;
         loop {
             sleep(SWEEP_INTERVAL).await;
-            let job = match connected_job.take() {
-                Some(job) => job,
+            let runner = match connected_runner.take() {
+                Some(runner) => runner,
                 None => match self.connect().await {
-                    Ok(job) => job,
+                    Ok(runner) => runner,
                     Err(_) => continue,
                 },
             };
             let _job_lock = self.job_lock.lock().await;
-            match timeout(RUNTIME_TIMEOUT, job.delete_unneeded_containerd_leases()).await {
-                Ok(Ok(())) => connected_job = Some(job),
+            match timeout(RUNTIME_TIMEOUT, runner.delete_unneeded_containerd_leases()).await {
+                Ok(Ok(())) => connected_runner = Some(runner),
                 error => tracing::debug!(?error, "cannot end the leases of unpacked images"),
             }
         }

@@ -14,7 +14,8 @@
 //! - `head` asks the hub to describe a file, `metadata` has the result, and `grants` caches it.
 //! - `redirect` follows redirects within the hub, and `listing` rewrites the API's responses.
 //! - `outage` records the hub's responses as facts, and `refs` reads the commits that they name.
-//! - `prepare` saves a commit's list of files and its description before an outage.
+//! - `prepare` saves a commit's list of files and its description before an outage. A commit's
+//!   *description* is the hub's response to `/api/KIND/NAME/revision/COMMIT`.
 //! - `stale` finds stale responses. For that, `tree` searches a saved list of files, and
 //!   `description` composes a commit's description from it.
 //! - `saved` lets the agent's own downloads use the saved responses.
@@ -80,7 +81,8 @@ const API_TIMEOUT: Duration = Duration::from_secs(2);
 /// The domain separator for the task names of a hub's files.
 const TASK_HASH_CONTEXT: &str = "darter: a repository of a hub of models";
 
-/// The hub's `X-Error-Message` for a token that it does not know, in lower case.
+/// The hub's `X-Error-Message` for a token that it does not know. It is in lower case, because
+/// `list_elements` returns a header's values that way.
 const UNKNOWN_TOKEN_MESSAGE: &str = "invalid credentials in authorization header";
 
 /// A request to a hub.
@@ -88,6 +90,7 @@ pub(crate) struct HubRequest<'a> {
     services: &'a Arc<Services>,
     /// The cache of the hub's descriptions of files, per client. Each says whether the client's
     /// access has been checked. Grants for outages are separate from it, and are stored as facts.
+    /// It also limits how many lists of files are saved or read at once.
     grants: &'a HubGrants,
     hub: &'a Arc<Endpoint>,
     client_request: &'a ClientRequest,
@@ -265,8 +268,9 @@ impl Adapter for HubRequest<'_> {
                 .any(|message| message == UNKNOWN_TOKEN_MESSAGE)
             {
                 let outage_grants = &self.services.authorizer.outage_grants;
+                let whole_hub = hub_facts.repository.registry_root();
                 outage_grants
-                    .revoke_grants(&hub_facts.repository.registry_root(), hub_facts.identity)
+                    .revoke_grants(&whole_hub, hub_facts.identity)
                     .await;
             }
             let mut hub_facts = hub_facts.clone();
@@ -575,10 +579,11 @@ impl<'a> HubRequest<'a> {
             response = rewrite::edit_entries(response, objects_in_array, listing::without_xet_hint);
         } else if must_rewrite_result_url
             && is_json
-            && let Some(link_map) = client_request.link_map.clone()
+            && let Some(hub_to_agent_urls) = client_request.link_map.clone()
         {
             let hub = hub.clone();
-            let edit = move |object: &[u8]| listing::with_agent_urls(&hub, &link_map, object);
+            let edit =
+                move |object: &[u8]| listing::with_agent_urls(&hub, &hub_to_agent_urls, object);
             let top_level_object = EntryScanner::json(0);
             response = rewrite::edit_entries(response, top_level_object, edit);
         }
@@ -604,12 +609,13 @@ impl<'a> HubRequest<'a> {
         // An entity tag that looks like a SHA-256 is trusted as one if a member already has or
         // pulls the file under that digest. `choose_task_id` is used here only to find that out: it
         // returns its second argument only if a member is known to have or pull that task. Its
-        // first argument is a placeholder, an ID that no pull has.
+        // first argument is a placeholder: `all_versions_key` identifies a file regardless of its
+        // version, and no pull has that ID.
         let is_known_in_cluster = |digest: &Digest| {
             let blobs = &self.services.blobs;
-            let unused_name = name::all_versions_key(&client_request.upstream_request);
+            let placeholder = name::all_versions_key(&client_request.upstream_request);
             let task = self.task_for_digest(&file.url, *digest);
-            task.is_some_and(|task| blobs.choose_task_id(unused_name, task) == task)
+            task.is_some_and(|task| blobs.choose_task_id(placeholder, task) == task)
         };
         file.digest = file
             .digest
@@ -670,6 +676,7 @@ impl<'a> HubRequest<'a> {
         if has_dot_segments(url.path()) {
             return None;
         }
+        // For the task's name, each repository counts as an upstream of its own.
         let mut scope = blake3::Hasher::new_derive_key(TASK_HASH_CONTEXT);
         scope
             .update(self.hub.url.to_string().as_bytes())

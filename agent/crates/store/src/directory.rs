@@ -3,7 +3,7 @@
 //! ```text
 //! partial/<algorithm>/<hex>            bytes, at their offsets, preallocated
 //! partial/<algorithm>/<hex>.journal    its journal
-//! blobs/<algorithm>/<2 hex>/<hex>      bytes that match their digest
+//! blobs/<algorithm>/<2 hex>/<hex>      bytes of a complete, verified blob
 //! blobs/<algorithm>/<2 hex>/<hex>.pieces   its journal
 //! borrowed/<algorithm>/<hex>.pieces    journal of a blob that lies outside the cache
 //! borrowed/<algorithm>/<hex>           "<offset> <path>" of its bytes, if they are in a held file
@@ -81,7 +81,8 @@ pub(super) const QUARANTINED_JOURNAL_FILE: &str = "journal.unreadable";
 pub(super) enum CacheArea {
     /// Incomplete, not yet verified, or verified but not yet synced.
     Partial,
-    /// Complete, verified against the digest and synced. Such a blob is called *published*.
+    /// Complete, synced, and verified against the digest of its content if the task has one. Such a
+    /// blob is called *published*.
     Blobs,
     /// The bytes are outside the cache, in the runtime's store or in a held file (see
     /// `held_files`). Only the journal is in the cache, under `borrowed/`.
@@ -282,7 +283,7 @@ impl CacheDirectory {
 
     /// Returns the path of a task's blob in the runtime's store. The runtime names a file by the
     /// digest of its content. A task's ID may differ from that digest, because it may also contain
-    /// a hash of the upstream (see `TaskId::claimed`).
+    /// a hash of the upstream that claims to serve this content (see `TaskId::claimed`).
     fn runtime_blob_path(&self, task_id: &Digest) -> io::Result<PathBuf> {
         let no_runtime = || io::Error::new(io::ErrorKind::NotFound, "no runtime has this blob");
         let content_digest = TaskId::blob(*task_id).content().ok_or_else(no_runtime)?;

@@ -10,10 +10,11 @@
 //! journal, after the proofs. Earlier releases of darter do not read that far.
 //!
 //! Each piece has a fixed slot in the journal for its record: the state before each eighth of the
-//! piece, the final state, a little-endian CRC-32 of the piece's bytes, and a checksum of the
-//! record. The checksum is keyed with the piece's digest. So a record counts as missing if its slot
-//! was never written or only partly written, or if the piece has since been replaced with other
-//! bytes. A missing record only means that its piece is hashed again.
+//! piece, the final state, a little-endian CRC-32 of the piece's bytes (0 unless the piece belongs
+//! to a part), and a checksum of the record. The checksum is keyed with the piece's digest. So a
+//! record counts as missing if its slot was never written or only partly written, or if the piece
+//! has since been replaced with other bytes. A missing record only means that its piece is hashed
+//! again.
 
 use std::collections::BTreeMap;
 

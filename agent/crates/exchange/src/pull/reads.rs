@@ -58,7 +58,7 @@ pub(super) struct Reads {
     /// Whether only container runtimes have requested each blob.
     runtimes_only: LruTable<TaskId, bool, RUNTIMES_ONLY_ENTRIES_MAX>,
     split_tasks: SplitTasks,
-    upstream_reads: UpstreamReads,
+    unknown_length_upstream_reads: UpstreamReads,
 }
 
 /// The recent reads of one blob or file.
@@ -119,7 +119,7 @@ impl Reads {
             parts_in_use: Arc::default(),
             runtimes_only: LruTable::default(),
             split_tasks: SplitTasks::open(directory),
-            upstream_reads: UpstreamReads::default(),
+            unknown_length_upstream_reads: UpstreamReads::default(),
         }
     }
 
@@ -130,7 +130,7 @@ impl Reads {
 
     /// Returns the files of unknown length that this node is reading from their upstreams.
     pub(super) fn unknown_length_upstream_reads(&self) -> &UpstreamReads {
-        &self.upstream_reads
+        &self.unknown_length_upstream_reads
     }
 
     fn with_recent<T>(&self, task: TaskId, access: impl FnOnce(&mut RecentReads) -> T) -> T {
@@ -288,7 +288,8 @@ impl Reads {
         task: TaskId,
         client: Option<&ClientIdentity>,
     ) {
-        if task.content().is_none() {
+        let content_digest = task.content();
+        if content_digest.is_none() {
             return;
         }
         let is_runtime = client.is_some_and(|client| client.quirks.has(Quirk::StoresLayers));

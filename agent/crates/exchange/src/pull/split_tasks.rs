@@ -28,7 +28,8 @@ const FILE: SavedFile = SavedFile {
 /// can no longer be found by its digest.
 const SPLIT_TASKS_MAX: usize = 4096;
 
-/// The split tasks whose content has a known digest, oldest first.
+/// The split tasks, oldest first. The module `by_digest` adds only tasks whose content has a known
+/// digest.
 pub(super) struct SplitTasks {
     /// Each task with its length in bytes.
     tasks: Mutex<VecDeque<(TaskId, u64)>>,

@@ -46,8 +46,9 @@ impl Uploader {
             pieces.count = 1;
         }
         let use_turn = |reply| PeerRequest::UseTurn(peer, task, ticket, pieces, reply);
-        // `Err(None)` means that this node is busy. The peer is told the same if the node's loop
-        // has ended. `Err(Some(_))` means that this node lacks the first piece.
+        // A refusal has the `ErrorKind` for which this node is to blame, if any. `Err(Some(_))`
+        // means that it lacks the first piece, and `Err(None)` that it is only busy. The peer is
+        // also told `Busy` if the node's loop has ended.
         let permit = match self.node_queue.ask(use_turn).await.unwrap_or(Err(None)) {
             Ok(permit) => permit,
             Err(None) => return with_member_timeout(stream.send_last(&PieceReply::Busy)).await,
@@ -159,9 +160,10 @@ impl Uploader {
         Ok(Some(duration))
     }
 
-    /// Reads a piece with its proof, and with the voucher and the midstates to send along. Also
-    /// adds the piece to `vouchers`, so that this node vouches for it at the end of the batch
-    /// unless a cached voucher covers it.
+    /// Reads a piece with its proof, and with the voucher and the midstates to send along. This
+    /// node caches vouchers, and one that covers the piece goes along, unless it was just sent with
+    /// an earlier piece. Without such a voucher, `vouchers` keeps the piece for the voucher that
+    /// this node signs at the end of the batch.
     async fn read(
         &self,
         blob: &Arc<Blob>,
@@ -176,9 +178,9 @@ impl Uploader {
         let proof = keys.proof_under_sending_secret(blob.task(), blob.geometry(), piece, proof);
         let midstates = OptionFuture::from(with_midstates.then(|| blob.midstates(piece)));
         let midstates = midstates.await.flatten();
-        let voucher = vouchers.add_piece(piece, &proof, &bytes, midstates.as_ref());
+        let cached_voucher = vouchers.add_piece(piece, &proof, &bytes, midstates.as_ref());
         let shortcuts = VerificationShortcuts {
-            vouchers: Vec::from_iter(voucher.await?),
+            vouchers: Vec::from_iter(cached_voucher.await?),
             midstates: midstates.map(|midstates| Box::new(midstates.slice_start_states())),
         };
         Ok((proof, shortcuts, bytes))
