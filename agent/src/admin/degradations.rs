@@ -12,12 +12,14 @@ use tokio::time::Instant;
 /// Each kind has a health check of its own.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Degradation {
-    /// The agent could not start with its configuration.
+    /// The agent could not start with its configuration. It runs in pass-through mode, and reloads
+    /// the configuration at intervals.
     Configuration,
     /// A new agent could not take over from the running one, in a hot restart or in a reload that
     /// the operator has asked for. A reload starts the new agent within the same process.
     Successor,
-    /// Changed certificates or secrets could not be used.
+    /// Changed certificates or secrets could not be used. The agent reloads them unasked, without
+    /// the rest of the configuration.
     CredentialReload,
 }
 

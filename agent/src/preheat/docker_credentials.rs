@@ -124,6 +124,7 @@ fn read_stored(path: &Path, keys: &[String]) -> Option<String> {
             },
         },
     };
+    // A problem may quote a helper's output, so `sanitized` replaces its control characters.
     found
         .inspect_err(|problem| print_error(&sanitized(problem)))
         .ok()?

@@ -61,14 +61,14 @@ pub(crate) struct PulledRepository {
 }
 
 /// Returns the repositories that have manifests among `facts`. If a repository's facts do not say
-/// how clients spell its name, the spelling comes from `known_names`, or else from the repository's
-/// server.
+/// how clients spell its name, the spelling comes from `inventory_names`, the names in the nodes'
+/// inventories, or else from the repository's server.
 pub(crate) fn repositories<'a>(
     facts: &FactStore,
     proxy: &dyn PullRoutes,
-    known_names: impl Iterator<Item = &'a ImageName>,
+    inventory_names: impl Iterator<Item = &'a ImageName>,
 ) -> Vec<PulledRepository> {
-    let known_by_repository: BTreeMap<&str, &ImageName> = known_names
+    let known_by_repository: BTreeMap<&str, &ImageName> = inventory_names
         .map(|name| (name.qualified_repository(), name))
         .collect();
     let mut known_by_scope = BTreeMap::new();
@@ -133,6 +133,9 @@ impl PulledRepository {
     /// Returns the repository's images. `entries` maps the task of each of the [`Self::manifests`]
     /// to the manifests or blobs that this manifest lists. A manifest that no node has is missing
     /// from `entries`.
+    ///
+    /// An image that is complete for some platform is always returned. Any other is left out if the
+    /// registry has withdrawn it, or if no node has its root and it is not a recently pulled tag.
     pub(crate) fn images(
         &self,
         holdings: &Holdings,
@@ -141,6 +144,7 @@ impl PulledRepository {
         let mut images = Vec::new();
         for (subject, fact) in &self.facts {
             let reference = match subject {
+                // A tag has a fact of its own for clients that accept no image index.
                 Subject::Tag(tag) | Subject::TagForNoIndexClients(tag) => tag.clone(),
                 Subject::Manifest(digest) => digest.to_string(),
                 _ => continue,

@@ -50,16 +50,18 @@ pub(crate) struct RealmTarget {
     /// The path before the registry's `/v2/`. It is usually empty, but a server such as Artifactory
     /// uses it to serve several registries on one host.
     pub(crate) path_before_v2: String,
-    /// The path that replaces the client's `/v2` in requests to the registry, such as `/v2/hub`. If
-    /// one pull-through cache serves two registries under that path, the value ends with a marker
-    /// that tells them apart, such as `?ns=quay.io` ([`UpstreamRequest::repository_name_suffix`]).
-    /// The field is empty if the client uses the registry's own URLs, and not the agent as a
-    /// mirror.
+    /// The path that replaces the client's `/v2` in requests to the registry, such as `/v2/hub`. It
+    /// is empty if the client uses the registry's own URLs, and not the agent as a mirror.
+    ///
+    /// If one pull-through cache serves two registries under that path, the agent tells their
+    /// repositories apart in its grants and facts by a suffix to their names, such as `?ns=quay.io`
+    /// ([`UpstreamRequest::repository_name_suffix`]). This field then has that suffix after the
+    /// path.
     pub(crate) base_path: String,
     /// The repository that the client had asked for. It is empty for a request for `/v2/`.
     pub(crate) repository_name: String,
-    /// The realm of the registry's challenge, or `None` if the agent has generated the challenge
-    /// itself.
+    /// The realm of the registry's challenge. It is `None` if the agent has generated the challenge
+    /// itself in an outage. The agent then forwards nothing, and issues only substitute tokens.
     pub(crate) realm: Option<Uri>,
     /// The signature of the client's credentials other than `Authorization`, or empty if it has
     /// none. See [`RealmKeys::client_signature`].
@@ -268,7 +270,8 @@ impl RealmKeys {
     /// other.
     pub(crate) fn open_node_password(&self, server: &Server, sealed: &str) -> Option<HeaderValue> {
         let scope = Scope::for_server(server);
-        // `Document` is also the kind of subject for a node's own records.
+        // The key is stored as a fact that stays on this node. Such records have no kind of subject
+        // of their own, and use `Document`.
         let subject = Subject::Document("node login".to_owned());
         let stored = self.facts.get(&scope, &subject);
         let open = |key: &SealKey| key.unseal(sealed, &scope.server)?.remove(AUTHORIZATION);

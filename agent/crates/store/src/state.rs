@@ -5,13 +5,14 @@
 //! then frees each piece once it is read and hashed. A *truncated* blob ends its readers early, and
 //! they read the rest elsewhere.
 //!
-//! A stored piece is *forged* if it does not match the digest in its proof, but still matches the
-//! midstates that a member has vouched for. The midstates show that the disk has not damaged the
-//! piece, so it was already wrong when it arrived (see `publish`).
+//! A piece may be accepted on arrival only because it matches the midstates that a member has
+//! vouched for. It is *forged* if it still matches them later, but not the hash in its proof. The
+//! midstates show that the disk has not damaged it, so it was already wrong when it arrived (see
+//! `publish::drop_corrupt_piece`).
 //!
 //! ```text
 //! Incomplete --whole digest matches--> Complete --a piece is corrupt--> Incomplete
-//!     |  \--whole digest of a transient blob matches--> Streamed
+//!     |  \--a transient blob's digest matches--> Streamed --a piece is corrupt--> Incomplete
 //!     |  \--whole digest differs, or a piece is forged--> Poisoned
 //!     \--discarded, evicted, files removed--> Gone (from Complete and Streamed too)
 //! ```
@@ -84,9 +85,9 @@ struct HashProgress {
 
 /// The state of one blob.
 pub(super) struct BlobState {
-    /// The task's id (`TaskId::digest`). `BlobHasher` derives the expected digest from it, if the
-    /// task has one.
-    task_digest: Digest,
+    /// The task's ID. Despite its type, it need not be the digest of the content. If the content
+    /// has an expected digest, `BlobHasher` finds it from this ID.
+    task_id: Digest,
     /// The number of pieces in the whole blob, stored or not.
     piece_count: u32,
     stored_pieces: Bitmap,
@@ -166,7 +167,7 @@ struct LastUse {
 impl BlobState {
     /// Creates the state of a blob that was last used `idle_time` ago.
     pub(super) fn new(
-        task_digest: Digest,
+        task_id: Digest,
         geometry: Geometry,
         stored_pieces: Bitmap,
         area: CacheArea,
@@ -178,7 +179,7 @@ impl BlobState {
             BlobStatus::Complete
         };
         Self {
-            task_digest,
+            task_id,
             piece_count: geometry.pieces(),
             reservation: Reservation::for_stored_pieces(geometry, &stored_pieces),
             stored_pieces,
@@ -188,7 +189,7 @@ impl BlobState {
                 generation: 0,
                 next_piece: PieceIndex(0),
                 hasher: (status != BlobStatus::Complete)
-                    .then(|| Box::new(BlobHasher::new(&task_digest))),
+                    .then(|| Box::new(BlobHasher::new(&task_id))),
             },
             last_use: LastUse {
                 at: clock::now(),
@@ -337,7 +338,7 @@ impl BlobState {
             self.hashing.generation += 1;
             self.hashing.next_piece = PieceIndex(0);
             if self.hashing.hasher.is_some() || self.status == BlobStatus::Complete {
-                self.hashing.hasher = Some(Box::new(BlobHasher::new(&self.task_digest)));
+                self.hashing.hasher = Some(Box::new(BlobHasher::new(&self.task_id)));
             }
         }
         self.status = BlobStatus::Incomplete;
@@ -388,7 +389,7 @@ impl BlobState {
     ) {
         if generation != self.hashing.generation {
             if self.hashing.hasher.is_none() {
-                self.hashing.hasher = Some(Box::new(BlobHasher::new(&self.task_digest)));
+                self.hashing.hasher = Some(Box::new(BlobHasher::new(&self.task_id)));
             }
             return;
         }
@@ -408,7 +409,7 @@ impl BlobState {
         {
             // The thread that made the check does not return its hasher, so a new one replaces it.
             let has_hashed_piece = false;
-            let hasher = BlobHasher::new(&self.task_digest);
+            let hasher = BlobHasher::new(&self.task_id);
             self.end_hash_step(generation, hasher, has_hashed_piece);
             return false;
         }

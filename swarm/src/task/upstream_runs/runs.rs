@@ -114,7 +114,7 @@ impl Downloader {
 
     /// Gives each run further *credit*, which is the number of pieces that may be read from its
     /// response. Also starts hedges and tail runs, and drops the runs that have timed out, have
-    /// finished or are no longer needed.
+    /// finished, or have only *unwanted* pieces left, which no reader wants.
     pub(in crate::task) fn drive_runs(&mut self, now: Instant) {
         self.drop_dead_runs(now);
         self.drop_lost_trial(now);
@@ -135,8 +135,9 @@ impl Downloader {
                 && run.is_wanted(self.pieces.unwanted())
             {
                 // Apart from hedges and tail runs, a run lacks a lease if `fallback` has started it
-                // while no home responded. It is paused while a home responds. Otherwise it must go
-                // on, because this node asks no peer for a piece that a run covers.
+                // while no home responded. Such a run is paused while a home responds. While none
+                // does, it must go on, because this node asks no peer for a piece that a run
+                // covers.
                 if run.lease.is_none() && !run.is_hedge_or_tail() && does_home_respond {
                     // The time without credit must not count as silence of the upstream.
                     run.last_active = now;
@@ -220,11 +221,11 @@ impl Downloader {
             .collect();
         for run in dead {
             tracing::debug!(task = %self.id, ?run, "the registry is silent");
-            let retries_with_other_credentials = false;
+            let next_run_uses_other_credentials = false;
             self.upstream_runs.record_failure(
                 run,
                 ErrorClass::Down,
-                retries_with_other_credentials,
+                next_run_uses_other_credentials,
                 now,
             );
             self.actions.push_back(Action::StopRun { run });

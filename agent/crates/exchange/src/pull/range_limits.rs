@@ -10,7 +10,7 @@ use darter_upstream::UpstreamRequest;
 use super::clients::authority;
 
 /// The number of servers whose limit is remembered. A server whose limit is forgotten may again get
-/// `scatter::RUNS_MAX` ranges in one request.
+/// all ranges of a lease in one request, which are at most `scatter::RUNS_MAX`.
 const SERVERS_MAX: NonZeroUsize = NonZeroUsize::new(256).unwrap();
 
 /// How long a limit is remembered.

@@ -127,7 +127,7 @@ impl Run {
         blob.reserve_space().await?;
         let mut body = pin!(body);
         let mut buffer = BytesMut::new();
-        let mut progress_reported_at = clock::now();
+        let mut progress_event_sent_at = clock::now();
         let piece_count_max =
             (STORED_TOGETHER_BYTES_MAX / blob.geometry().piece_size().bytes()).max(1);
         for range in ranges {
@@ -140,7 +140,7 @@ impl Run {
                 let length = darter_swarm::batch::length_in_bytes(blob.geometry(), pieces) as usize;
                 while buffer.len() < length {
                     let bytes = self
-                        .receive_chunk(body.try_next(), &mut progress_reported_at)
+                        .receive_chunk(body.try_next(), &mut progress_event_sent_at)
                         .await?;
                     buffer.extend_from_slice(&bytes);
                 }

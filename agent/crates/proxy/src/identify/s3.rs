@@ -45,7 +45,9 @@ impl RequestIdentifier {
         let is_image_request =
             serves_images && !is_signed && RegistryPath::parse(uri.path()).is_some();
         if let Some(url) = url {
-            // This may refuse a signed request that would otherwise go to AWS without TLS.
+            // Clients use `http` URLs, and rely on the agent to add TLS for a listed store. If the
+            // operator has listed hosts, this refuses a signed `http` request for any other host of
+            // AWS, whose signature would travel in the clear.
             let store = self.s3.store_at(url, is_signed)?;
             return Ok(if is_image_request { None } else { store });
         }

@@ -34,14 +34,15 @@ use crate::framing::must_close_connection_after;
 /// gets `Connection: close` in its next response.
 pub(super) async fn serve<F>(
     io: impl Io + 'static,
-    activity: &Activity,
+    connection_activity: &Activity,
     stop: &CancellationToken,
     handle: impl Fn(Request<Incoming>) -> F,
 ) where
     F: Future<Output = Response<ResponseBody>>,
 {
-    // While they wait for a response, some S3 clients close the connection if nothing arrives on
-    // it. A *heartbeat* prevents that: it is an interim response, or a few bytes of the body.
+    // Some S3 clients close a connection on which nothing arrives for a few seconds. A *heartbeat*
+    // prevents that. Before the response begins, it is an interim (1xx) response. During the body,
+    // it is a few bytes that were held back for this purpose.
     let heartbeat = Heartbeat::default();
     let (io, ambiguous_framing) = inspect_heads(heartbeat.wrap(io));
     let request_arrived = Notify::new();
@@ -59,7 +60,7 @@ pub(super) async fn serve<F>(
         let supports_chunked_encoding = request.version() != Version::HTTP_10;
         let heartbeat = heartbeat::is_needed(&request).then(|| heartbeat.clone());
         let response = handle(request);
-        let activity = activity.clone();
+        let connection_activity = connection_activity.clone();
         async move {
             let mut response = match heartbeat {
                 Some(heartbeat) => heartbeat.send_during(response).await,
@@ -70,7 +71,7 @@ pub(super) async fn serve<F>(
                 // So only a TCP reset can signal a failure, and `mark_aborted` makes the close send
                 // one.
                 response = response.map(|body| {
-                    let body = body.inspect_err(move |_| activity.mark_aborted());
+                    let body = body.inspect_err(move |_| connection_activity.mark_aborted());
                     body.boxed_unsync()
                 });
             }

@@ -64,9 +64,9 @@ pub(super) enum PasswordTestReason {
 /// If a client's password is wrong, revokes its grants for the whole registry of `repository`.
 /// `identity` names the client's credentials.
 ///
-/// A password is tested only if the registry has accepted it before. A password that was never
-/// valid thus causes no further failed sign-in. `test` is `None` if the password cannot be tested.
-/// If no test runs, or the test has no result, `reason` alone decides.
+/// A password is tested only if the last response that was recorded for it is a grant. A password
+/// that was never valid thus causes no further failed sign-in. `test` is `None` if the password
+/// cannot be tested. If no test runs, or the test has no result, `reason` alone decides.
 pub(super) async fn revoke_if_wrong(
     services: &Services,
     repository: &Repository,
@@ -74,6 +74,7 @@ pub(super) async fn revoke_if_wrong(
     reason: PasswordTestReason,
     test: Option<PasswordTest>,
 ) {
+    // A `Repository` with an empty name stands for the whole registry.
     let registry = repository.registry_root();
     // If stale responses are forbidden, no grant gives access in an outage, so no test is needed.
     if identity.password_hash().is_none() || !registry.allows_stale() {
@@ -186,8 +187,8 @@ pub(super) async fn with_only_accepted_password(request: &RegistryRequest<'_>) -
 }
 
 /// Returns a copy of the client's request that carries the client's password, even if the client
-/// has sent a token. Returns `None` unless the registry has accepted that password before, or
-/// accepts it in a test now.
+/// has sent a token. Returns `None` unless the last response that was recorded for that password is
+/// a grant, or the registry accepts it in a test now.
 async fn with_accepted_password(request: &RegistryRequest<'_>) -> Option<UpstreamRequest> {
     let contacted_server = &request.client_request.contacted_server;
     let principal = request.principal();
@@ -211,8 +212,9 @@ async fn with_accepted_password(request: &RegistryRequest<'_>) -> Option<Upstrea
         return Some(with_password);
     }
     let test = if matches!(principal.proof, IdentityProof::Password) {
+        let path_before_v2 = &request.path.prefix;
         PasswordTest {
-            url: contacted_server.url(&format!("{}/v2/", request.path.prefix))?,
+            url: contacted_server.url(&format!("{path_before_v2}/v2/"))?,
             headers: with_password.headers.clone(),
             may_ignore_password: true,
         }
@@ -250,7 +252,6 @@ async fn run_test(
     {
         return None;
     }
-    // `send_without_signing_in` also sends the tests that go to the registry's own `/v2/`.
     let status_with = async |headers: HeaderMap| loop {
         let mut request = Request::new(Bytes::new());
         *request.uri_mut() = test.url.clone();

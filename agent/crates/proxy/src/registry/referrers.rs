@@ -52,7 +52,7 @@ pub(super) async fn fetch(request: &RegistryRequest<'_>, subject: Subject) -> Ou
         let repository = request.repository.clone();
         // The principal is the client, as its credentials identify it.
         let principal = request.principal();
-        // The response shows access to the repository, but to no particular image.
+        // The response gives the client a grant for the repository, but for no particular image.
         let served_image = None;
         authorizer.record_served(&repository, &principal, served_image, requested_at);
         response = documents::save_while_streaming(
@@ -64,10 +64,10 @@ pub(super) async fn fetch(request: &RegistryRequest<'_>, subject: Subject) -> Ou
                 let Ok((saved, _body)) = save_result else {
                     return;
                 };
-                // The list is recorded with the time of the request. For an anonymous client, it is
-                // first also recorded with the earlier time at which the client's token was issued.
-                // That client's grant has the token's time, and in an outage covers only content
-                // that was recorded by then.
+                // A fact keeps both the first and the last time at which it was confirmed. In an
+                // outage, an anonymous grant covers only content that was first confirmed by the
+                // time at which the client's token was issued. So for an anonymous client, the list
+                // is recorded with that time, as well as with the time of the request.
                 for confirmed_at in principal
                     .confirmation_times(requested_at)
                     .map(WallTime::from_instant)

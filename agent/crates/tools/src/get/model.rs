@@ -56,7 +56,8 @@ struct ApiError {
     message: String,
     /// Whether the failure counts as an outage of the hub. It does if the hub was down, if it has
     /// limited the rate of requests, or if its response could not be read to the end. After any
-    /// other failure of a listing's first page, `HubRepository` tries another part of the API.
+    /// other failure of a listing's first page, the hub may lack paged listings, so `HubRepository`
+    /// looks for the files in the hub's description of the revision.
     is_outage: bool,
     /// Set if the response is a 429 that says when its rate limit ends.
     time_until_reset: Option<Duration>,

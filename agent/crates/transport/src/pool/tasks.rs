@@ -43,6 +43,7 @@ pub(super) async fn dial(
             return std::future::pending().await;
         };
         sleep(udp_head_start).await;
+        // The tunnel opens in the background. Until then, it queues the datagrams of `endpoint`.
         tunnels.dial(unmap_ipv4(peer.addr));
         connect(endpoint, &tls, peer, timing).await
     };
