@@ -21,12 +21,12 @@ use crate::{batch, latency, times};
 /// piece is always allowed.
 pub const BASE_WINDOW_BYTES: u64 = 16 * 1024 * 1024;
 
-/// On a link that carries more than [`BYTES_MAX`] in [`WINDOW_TIME`], the window grows, at most to
-/// this size. More batches are then decrypted, hashed and written in parallel.
+/// On a link that carries more than [`BASE_WINDOW_BYTES`] in [`WINDOW_TIME`], the window grows, at
+/// most to this size. More batches are then decrypted, hashed and written in parallel.
 const WINDOW_BYTES_MAX: u64 = 4 * BASE_WINDOW_BYTES;
 
 /// The time for which the bytes in flight should keep the link busy. `REPEAT_DELAY_MIN` merely has
-/// a suitable length: nothing is repeated here.
+/// a suitable length, 25 ms: nothing is repeated here.
 const WINDOW_TIME: Duration = times::REPEAT_DELAY_MIN;
 
 /// The download slots in use and the pulls waiting for one. `W` identifies a pull.
@@ -221,10 +221,11 @@ impl<W: PartialEq> DownloadSlots<W> {
     /// The number of free slots.
     #[must_use]
     pub fn free_slots(&self) -> usize {
-        // A window above `BYTES_MAX` needs a slot for each further batch that fits into it.
+        // A window above `BASE_WINDOW_BYTES` needs a slot for each further batch that fits into it.
         let further_batches = (self.window_bytes - BASE_WINDOW_BYTES) / u64::from(batch::BYTES_MAX);
         let extra_slots = self.extra_slots.max(further_batches as usize);
-        (self.tuning.downloads + extra_slots).saturating_sub(self.used_slots)
+        let base_slots = self.tuning.downloads;
+        (base_slots + extra_slots).saturating_sub(self.used_slots)
     }
 }
 

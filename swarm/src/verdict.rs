@@ -22,10 +22,10 @@ use crate::retry::PAUSE_WAITED_MAX;
 /// between two probes while clients wait.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// This many consecutive failures are an outage, if they span at least [`FAILING_TIME_MIN`].
+/// This many consecutive failures confirm a [`Streak`], if they span at least [`FAILING_TIME_MIN`].
 const FAILURES_MIN: u32 = 3;
 
-/// A series of failures that has lasted less than this is not taken for an outage.
+/// A series of failures that has lasted less than this shows neither an outage nor a limit.
 const FAILING_TIME_MIN: Duration = Duration::from_secs(4);
 
 /// An upstream that is silent for this long is suspect, and is probed.
@@ -48,7 +48,8 @@ const EXTENDED_HANG_WAIT_DIVISOR: u32 = 8;
 const PROBE_INTERVAL_MAX: Duration = Duration::from_secs(30);
 
 /// How long an [`ObservedRateLimit`] that showed as failures, and not as silence, also applies to
-/// the client's next requests. One that showed as silence applies until the caller forgets it.
+/// the client's next requests. One that showed as silence has no expiry in this module. The proxy
+/// forgets it after a time of its own, or once the upstream responds to the client.
 const LIMIT_TTL: Duration = Duration::from_secs(5);
 
 /// The state of an upstream, for one request.
@@ -73,13 +74,13 @@ impl Verdict {
 }
 
 /// Consecutive requests that have failed or are still without a response. A streak that lasts long
-/// enough is called an outage here. For one client's `Attempts`, that says only that the upstream
-/// keeps failing that client.
+/// enough is *confirmed*. For probes, that shows an outage. For one client's `Attempts`, it shows
+/// only that the upstream keeps failing that client.
 #[derive(Clone, Copy, Debug)]
 struct Streak {
     since: Instant,
     failures: u32,
-    /// When the failures became an outage, or the attempts were given up.
+    /// When its failures confirmed the streak, or the attempts were given up.
     confirmed_at: Option<Instant>,
 }
 
@@ -99,9 +100,8 @@ impl Streak {
         }
     }
 
-    /// Returns when the streak became an outage, or when it will become one by having lasted for
-    /// `timeout`.
-    fn outage_at(&self, timeout: Duration) -> Instant {
+    /// Returns when the streak was confirmed, or when it will be by having lasted for `timeout`.
+    fn confirmation_time(&self, timeout: Duration) -> Instant {
         let by_silence = self.since + timeout;
         match self.confirmed_at {
             Some(confirmed_at) => confirmed_at.min(by_silence),
@@ -229,7 +229,7 @@ impl UpstreamHealth {
     /// the rest of the `timeout`.
     fn down_at(&self, timeout: Duration) -> Option<Instant> {
         let streak = self.streak?;
-        Some(streak.outage_at(timeout.saturating_sub(SUSPECT_AFTER)))
+        Some(streak.confirmation_time(timeout.saturating_sub(SUSPECT_AFTER)))
     }
 }
 
@@ -352,11 +352,11 @@ impl Attempts {
                 has_failed
             }
         };
-        let has_failed_long_enough = self.streak.outage_at(self.timeout) <= now
+        let has_failed_long_enough = self.streak.confirmation_time(self.timeout) <= now
             || self.earlier_limit.is_some_and(is_still_limited);
         // Failures are a limit only if the upstream is known to have worked for others since this
         // client began to fail, in this request or an earlier one.
-        let failing_since = self.observed_rate_limit(now).since;
+        let failing_since = self.failing_since();
         let works_for_others = self.was_last_failure_429
             || upstreams
                 .iter()
@@ -400,7 +400,8 @@ impl Attempts {
 
         // If the probes have shown the outage only during this request, and the request has failed
         // only once, the upstream does not count as down for it until it has been retried.
-        let awaits_retry = self.streak.failures == 1 && now < self.streak.outage_at(self.timeout);
+        let awaits_retry =
+            self.streak.failures == 1 && now < self.streak.confirmation_time(self.timeout);
         (down_at <= started_at || !awaits_retry) && (still_fails || still_hangs)
     }
 
@@ -425,12 +426,17 @@ impl Attempts {
     #[must_use]
     pub fn observed_rate_limit(&self, now: Instant) -> ObservedRateLimit {
         ObservedRateLimit {
-            since: self
-                .earlier_limit
-                .map_or(self.started_at(), |limit| limit.since),
+            since: self.failing_since(),
             last_met_at: now,
             is_silent: self.streak.failures == 0,
         }
+    }
+
+    /// Returns when the client's first request that has met the earlier limit was sent, or else
+    /// when this request was.
+    fn failing_since(&self) -> Instant {
+        self.earlier_limit
+            .map_or(self.started_at(), |limit| limit.since)
     }
 
     /// Returns the next time at which an attempt is due, or the verdict may change without an

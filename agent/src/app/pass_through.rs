@@ -59,8 +59,8 @@ pub(super) fn config(file: &Path, activated_addresses: &[SocketAddr]) -> anyhow:
     }
     if let Some((first, others)) = activated_addresses.split_first() {
         config.proxy.listen = *first;
-        // These listeners only pass traffic through, so their `remote`, the registry that a mirror
-        // port stands for, is never used.
+        // In pass-through mode, a listener serves only local clients that use it as an HTTP proxy.
+        // So its `remote`, the registry that it would mirror, is never used.
         let listener = |&listen| MirrorListener {
             listen,
             remote: http::Uri::from_static("https://invalid"),
@@ -94,7 +94,7 @@ fn may_have_admin_token(file: &Path) -> bool {
 
 /// Returns whether the text may have a key with `token` in its name that is not set to null. The
 /// text may not be valid YAML, so this only scans its lines, and a value with `token` in it counts
-/// too. A host name with `token` in it does not count.
+/// too. A word that is followed by a dot is taken for part of a host name, and does not count.
 fn mentions_token(text: &str) -> bool {
     let lines_without_comments = text.lines().filter_map(|line| line.split('#').next());
     lines_without_comments

@@ -168,8 +168,8 @@ impl<K: SeedObject> Follower<K> {
                 Ok(listed_version) => listed_version,
                 Err(failure) => {
                     tracing::debug!(%failure, "cannot relist the seed objects");
-                    // The failure may have had a `Retry-After`. No such delay is honoured for
-                    // longer than `RETRY_AFTER_MAX`, so this wait is always long enough.
+                    // The list is tried again after `RETRY_AFTER_MAX`. That is the longest
+                    // `Retry-After` that is honoured, so it covers any that this failure had.
                     self.relist_at = Instant::now() + RETRY_AFTER_MAX;
                     known_version
                 }
@@ -318,7 +318,7 @@ impl<K: SeedObject> Follower<K> {
         Ok(())
     }
 
-    /// Sends the current addresses to the `SeedCollector`, which merges all sources.
+    /// Sends the current addresses to the receiver of `updates`, which merges all sources.
     async fn publish(&self) {
         let update = SourceUpdate {
             source: self.source,

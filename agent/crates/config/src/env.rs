@@ -90,7 +90,8 @@ pub(super) fn overlay(
     }
 }
 
-/// Returns whether a variable stands for a configuration key or for a command-line option.
+/// Returns whether this is one of the `DARTER_` variables that set a configuration key or a
+/// command-line option.
 #[must_use]
 pub fn is_known_variable(name: &str) -> bool {
     CLI_VARIABLES.contains(&name)

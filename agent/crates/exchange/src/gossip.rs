@@ -10,7 +10,8 @@
 //! - `join_status` tells the operator when this node finds no other member.
 //! - `search` asks all members for the holders of a task.
 //! - [`tracker`] lets other tokio tasks call homes.
-//! - `view` gives the node's loop read access to the members and the cache.
+//! - `view` is the one read-only view through which the node's loop looks up both the members and
+//!   this node's stored blobs.
 //!
 //! To *announce* a task is to gossip that this node has or pulls it. A task's home lets only a few
 //! nodes do so, so that gossip does not grow with the cluster. Discovery supplies the *bootstrap
@@ -106,6 +107,8 @@ pub struct Gossip {
     state: GossipState,
     membership_events: broadcast::Sender<MembershipEvent>,
     metrics: Arc<Metrics>,
+    /// Discovery calls these addresses seeds. They have nothing to do with a member's role as a
+    /// seed.
     bootstrap_addresses: Seeds,
     /// The gossip task. `None` after `leave` or `abort`.
     gossip_task: Mutex<Option<AbortOnDropHandle<()>>>,
@@ -232,8 +235,8 @@ impl Gossip {
     }
 
     /// Returns the home of `task` and the members that would replace it, in rank order, each by the
-    /// address of its peer port. This node may be among them. Unlike `GossipTracker::homes`, this
-    /// includes members that do not respond.
+    /// address of its peer port. This node may be among them, and so may members that do not
+    /// respond.
     #[must_use]
     pub fn ranked_home_addresses(&self, task: &TaskId) -> Vec<SocketAddr> {
         let roster = self.roster.borrow();

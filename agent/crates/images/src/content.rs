@@ -104,9 +104,9 @@ impl NodeBlobs {
         named.take(CONTENTS_MAX).collect()
     }
 
-    /// Returns those entries of a manifest that a client needs in order to pull the image, if the
-    /// cache has the manifest under `task`. An index's entries come with the name of their
-    /// platform, and blobs with `None`.
+    /// Returns the entries of a manifest, if the cache has the manifest under `task`. For an index,
+    /// these are the manifests of all platforms, each with its platform's name. Otherwise they are
+    /// the blobs that a client needs in order to pull the image, each with `None`.
     pub(crate) async fn manifest_entries(
         &self,
         task: TaskId,
@@ -128,8 +128,10 @@ impl NodeBlobs {
     /// Returns the tasks that are complete in the cache, except files that have no digest.
     pub(crate) fn complete_tasks(&self) -> Vec<TaskId> {
         let tasks = self.store.tasks().into_iter();
-        let complete = tasks
-            .filter(|(task, _, stored_pieces)| stored_pieces.is_full() && task.content().is_some());
+        let complete = tasks.filter(|(task, _, stored_pieces)| {
+            let content_digest = task.content();
+            stored_pieces.is_full() && content_digest.is_some()
+        });
         complete.map(|(task, ..)| task).collect()
     }
 
@@ -158,7 +160,7 @@ impl NodeBlobs {
     }
 
     /// Returns the digests of the complete blobs that the cache has for one repository alone, as it
-    /// does for an untrusted registry. The ID of such a task is not just the blob's digest.
+    /// does for an untrusted registry. The ID of such a task depends on the repository too.
     pub(crate) fn repository_scoped_digests(&self) -> BTreeSet<Digest> {
         let digest_if_scoped = |task: TaskId| {
             task.content()
@@ -181,6 +183,7 @@ impl NodeBlobs {
         let bytes = tokio::fs::read(self.runtime_file(item).await?).await.ok()?;
         let mut hasher = BlobHasher::new(&item.digest);
         hasher.update(&bytes);
+        // The hasher also serves files without a digest, but the runtime's blobs all have one.
         hasher
             .matches_or_has_no_digest(&item.digest)
             .then_some(bytes)
@@ -238,8 +241,8 @@ impl NodeBlobs {
 
     /// Returns whether the cache has all of a task, and has checked its digest.
     pub(crate) fn is_verified(&self, task: TaskId, length: u64) -> bool {
-        let is_checked = |blob: Arc<Blob>| blob.status() == BlobStatus::Complete;
-        self.is_complete(task, length) && self.store.find(&task).is_some_and(is_checked)
+        let has_matched_digest = |blob: Arc<Blob>| blob.status() == BlobStatus::Complete;
+        self.is_complete(task, length) && self.store.find(&task).is_some_and(has_matched_digest)
     }
 
     /// Returns whether the cache has any piece of a task.
@@ -284,7 +287,8 @@ pub(crate) async fn open_without_upstream(
     let deadline = Instant::now() + IMPORT_TIMEOUT;
     loop {
         match open_without_upstream_once(pulls, task, length, range.clone()).await {
-            // These errors mean that no peer has delivered the blob yet.
+            // Without an upstream, each of these errors means only that the pull has ended before
+            // any peer delivered the blob.
             Err(PullError::Unavailable { .. } | PullError::Refused | PullError::Abandoned)
                 if Instant::now() < deadline => {}
             result => return result,
@@ -376,13 +380,17 @@ pub(crate) mod tests {
         )
     }
 
-    pub(crate) async fn move_to_cache(content: &NodeBlobs, item: ContentDescriptor) {
-        move_to_task(content, item, item.digest_only_task()).await;
+    pub(crate) async fn move_to_cache(node_blobs: &NodeBlobs, item: ContentDescriptor) {
+        move_to_task(node_blobs, item, item.digest_only_task()).await;
     }
 
     /// Moves `item` from the runtime's blobs into the cache, under `task`.
-    pub(crate) async fn move_to_task(content: &NodeBlobs, item: ContentDescriptor, task: TaskId) {
-        let file = content.runtime_file(item).await.unwrap();
+    pub(crate) async fn move_to_task(
+        node_blobs: &NodeBlobs,
+        item: ContentDescriptor,
+        task: TaskId,
+    ) {
+        let file = node_blobs.runtime_file(item).await.unwrap();
         let bytes = HashedBytes::hash_inline(std::fs::read(&file).unwrap().into());
         std::fs::remove_file(file).unwrap();
         let geometry = Geometry::new(item.length, PieceSize::new(1 << 20).unwrap()).unwrap();
@@ -390,20 +398,20 @@ pub(crate) mod tests {
         let epoch = 1;
         let key = NodeKey::new(&keys, &[1; 32], epoch).unwrap();
         let proof = key.sign_piece(&task, &geometry, PieceIndex(0), bytes.digest());
-        let blob = content.store.create(&task, geometry).unwrap();
+        let blob = node_blobs.store.create(&task, geometry).unwrap();
         let write = blob.write(PieceIndex(0), &proof, bytes, PieceOrigin::Registry);
         write.await.unwrap();
     }
 
     /// Stores a manifest or blob among the runtime's blobs.
     pub(crate) fn store(
-        folder: &Path,
+        runtime_blob_dir: &Path,
         value: &Value,
         manifest_type: Option<ManifestType>,
     ) -> ContentDescriptor {
         let text = value.to_string();
         let digest = sha256(&text);
-        std::fs::write(folder.join("sha256").join(digest.hex()), &text).unwrap();
+        std::fs::write(runtime_blob_dir.join("sha256").join(digest.hex()), &text).unwrap();
         ContentDescriptor {
             digest,
             length: text.len() as u64,
@@ -411,7 +419,8 @@ pub(crate) mod tests {
         }
     }
 
-    /// Returns the manifest of an image whose only blob is this layer.
+    /// Returns the manifest of an image whose only blob is this layer. Its configuration has no
+    /// size, and so does not count as a blob.
     pub(crate) fn image(layer: ContentDescriptor) -> Value {
         let kind = darter_common::image::OCI_CONFIG;
         let config = json!({"mediaType": kind, "digest": sha256("").to_string()});
@@ -426,7 +435,7 @@ pub(crate) mod tests {
     #[tokio::test]
     async fn an_image_lists_only_complete_platforms_in_its_repository() {
         let folder = tempfile::tempdir().unwrap();
-        let content = content(folder.path());
+        let node_blobs = content(folder.path());
         let runtime_path = |digest: Digest| folder.path().join("sha256").join(digest.hex());
         let put = |value: Value, manifest_type| store(folder.path(), &value, manifest_type);
         let layers = ["amd64", "arm64"].map(|name| put(json!(name), None));
@@ -437,14 +446,14 @@ pub(crate) mod tests {
         );
 
         assert_eq!(
-            content
+            node_blobs
                 .contents_of_complete_platforms(index, |_| true)
                 .await
                 .unwrap(),
             [index, amd, layers[0], arm, layers[1]]
         );
         assert_eq!(
-            content
+            node_blobs
                 .contents_of_complete_platforms(index, |item| item == arm)
                 .await
                 .unwrap(),
@@ -452,7 +461,7 @@ pub(crate) mod tests {
         );
         std::fs::remove_file(runtime_path(layers[1].digest)).unwrap();
         assert_eq!(
-            content
+            node_blobs
                 .contents_of_complete_platforms(index, |_| true)
                 .await
                 .unwrap(),
@@ -460,7 +469,7 @@ pub(crate) mod tests {
         );
         std::fs::remove_file(runtime_path(layers[0].digest)).unwrap();
         assert_eq!(
-            content
+            node_blobs
                 .contents_of_complete_platforms(index, |_| true)
                 .await,
             None

@@ -20,6 +20,7 @@ use darter_upstream::{Credentials, UpstreamRequest, UpstreamRequestBody, strip_c
 use http::header::{
     IF_MATCH, IF_MODIFIED_SINCE, IF_NONE_MATCH, IF_RANGE, IF_UNMODIFIED_SINCE, RANGE,
 };
+use http::request::Parts;
 use http::{HeaderMap, HeaderName, Method, Uri};
 
 use crate::endpoint::Endpoint;
@@ -58,15 +59,17 @@ pub(crate) struct ClientRequest {
     /// (`via`) or one of the operator's rules applies.
     pub(crate) contacted_server: Server,
     /// Whether the configuration names the contacted server, for example as a registry, as a host
-    /// to intercept, or as the target of a rule. Only then does the agent believe the server's
-    /// claim to have a blob, and give the server's clients the cluster's copy of that blob without
-    /// further proof.
+    /// to intercept, or as the target of a rule. A request to a registry's API needs more: the
+    /// configuration must have a registry at that server and path prefix. Only then does the agent
+    /// believe the server's claim to have a blob, and give the server's clients the cluster's copy
+    /// of that blob without further proof.
     pub(crate) is_upstream_trusted: bool,
     /// Whether the request's path lies below an endpoint's prefix. Such a request never gets the
     /// node's credentials.
     pub(crate) is_at_endpoint: bool,
     /// The request for the same item at the pull-through cache (`via`) in front of the named
-    /// registry. Only a client that uses the agent as an HTTP proxy has one.
+    /// registry. It is not sent, but identifies the repository there. Only a client that uses the
+    /// agent as an HTTP proxy has one.
     pub(crate) pull_through_cache_request: Option<UpstreamRequest>,
     /// On a `ClientRequest` that itself goes to a pull-through cache: whether it is tried only if
     /// the registry is unreachable, instead of before the registry.
@@ -116,8 +119,8 @@ pub(crate) struct RequestNotes {
     /// The form-encoded body of a client's request for a token. It is saved here so that each
     /// attempt can send it.
     pub(crate) token_form: OnceLock<Bytes>,
-    /// The same request with the node identity's new password, if the registry has refused the
-    /// previous password.
+    /// The client's `upstream_request` with the node identity's new password, if the registry has
+    /// refused the previous password.
     pub(crate) request_with_new_password: OnceLock<UpstreamRequest>,
 }
 
@@ -200,8 +203,8 @@ impl ClientRequest {
             self.quirks.has(Quirk::AlwaysSendsNoCache) && range == RangeRequest::Whole;
         Intent {
             is_open_ended: matches!(range, RangeRequest::One(RangeSpec::From(_, None))),
-            // Only a client that might append the range to earlier bytes without verifying the
-            // result counts as resuming.
+            // `From` is any range with a first offset, with or without an end. Only a client that
+            // might append it to earlier bytes without verifying the result counts as resuming.
             may_resume: matches!(range, RangeRequest::One(RangeSpec::From(..)))
                 && !self.quirks.has(Quirk::NeverMixesFileVersions),
             resumes_with_closed_range: self.quirks.has(Quirk::ResumesWithClosedRange),
@@ -240,8 +243,6 @@ impl ClientRequest {
     /// Returns whether the client's credentials were removed, because they are meant for another
     /// server.
     pub(crate) fn withholds_client_credentials(&self) -> bool {
-        // `Credentials::Anonymous` does not mean that the client has sent no credentials. It is
-        // like `Withheld`, but lets the agent get an anonymous token.
         matches!(
             self.upstream_request.auth.credentials,
             Credentials::Withheld | Credentials::Anonymous
@@ -303,6 +304,56 @@ impl ClientRequest {
     }
 }
 
+/// A request whose server and item are not yet known.
+pub(crate) struct RawRequest {
+    pub(crate) head: Parts,
+    pub(crate) body: Option<UpstreamRequestBody>,
+    pub(crate) hints: FileHints,
+    pub(crate) quirks: Quirks,
+    pub(crate) client_scheme: &'static str,
+}
+
+impl RawRequest {
+    /// Builds a request to `url`. The fields that depend on the settings get defaults, which the
+    /// later steps of `RequestIdentifier::identify` replace.
+    pub(crate) fn into_client_request(
+        self,
+        item: Item,
+        named_server: Server,
+        url: Uri,
+        link_map: Option<LinkMap>,
+    ) -> Result<ClientRequest, Refusal> {
+        Ok(ClientRequest {
+            method: self.head.method,
+            contacted_server: server_of(&url)?,
+            quirks: self.quirks,
+            cache_control: CacheControl::from_headers(&self.head.headers),
+            upstream_request: UpstreamRequest::new(url, self.head.headers),
+            body: self.body.map(|body| Arc::new(Mutex::new(Some(body)))),
+            item,
+            requested_url: self.head.uri,
+            named_server,
+            is_upstream_trusted: false,
+            pull_through_cache_request: None,
+            is_at_endpoint: false,
+            is_last_resort_route: false,
+            has_heartbeats: false,
+            waits_for_slow_disk: false,
+            notes: Arc::default(),
+            configured_bypass: None,
+            hints: self.hints,
+            link_map,
+            outage_policy: WhenRegistryDown::Deny,
+            realm_origin: None,
+            node_identity: None,
+        })
+    }
+}
+
+pub(crate) fn server_of(url: &Uri) -> Result<Server, Refusal> {
+    Server::from_url(url).map_err(|_| Refusal::Malformed("the URL's host is invalid"))
+}
+
 /// The description of a file beyond its URL. `darter get` sends it form-encoded in a header, as the
 /// parameters `filter`, `identifier` and `digest`. Preheats send that header too. The filter may
 /// instead come from one of the operator's `rules`, and the digest from a package index's link.
@@ -312,10 +363,9 @@ pub(crate) struct FileHints {
     pub(crate) has_file_request_header: bool,
     /// The names of the URL's query parameters that do not identify the file, such as a signature.
     pub(crate) filter: Vec<String>,
-    /// Whether `filter` equals the filter of the operator's rule for the URL (`identify::rules`).
-    /// If no rule has a filter for the URL, the operator's filter is empty. This is `false` if
-    /// `darter get` has sent a different filter. The file's task is then shared only among clients
-    /// with the same filter.
+    /// Whether `filter` is the one that the operator's rules give the URL, which may be empty.
+    /// [`Self::apply_operator_filter`] sets this. If `darter get` has sent a different filter, the
+    /// file's task is shared only among clients with the same filter.
     pub(crate) is_operator_filter: bool,
     /// A text that distinguishes files that have the same URL.
     pub(crate) identifier: String,

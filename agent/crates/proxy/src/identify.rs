@@ -30,9 +30,8 @@ pub(crate) mod sealed_urls;
 pub(crate) mod stores;
 
 use std::iter;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
-use darter_common::cache_control::CacheControl;
 use darter_common::headers::detach_from_read_buffer;
 use darter_common::metrics::MissReason;
 use darter_common::quirks::Quirks;
@@ -50,12 +49,12 @@ use self::mirror::Mirror;
 use self::rules::{RuleDecision, Rules};
 use self::sealed_urls::SealedUrls;
 use self::stores::S3Stores;
-use crate::client_request::{ClientRequest, FileHints, Item};
+use crate::client_request::{ClientRequest, FileHints, Item, RawRequest, server_of};
 use crate::endpoint::list::Endpoints;
 use crate::endpoint::parser::{EndpointRequest, Parser, Target};
 use crate::endpoint::{Endpoint, query_suffix};
 use crate::hub::{HubResource, paths as hub_paths};
-use crate::links::{LinkMap, has_ns_parameter};
+use crate::links::has_ns_parameter;
 use crate::outcome::Refusal;
 use crate::per_registry::PerRegistry;
 use crate::realm::{REALM_PATH, RealmKeys};
@@ -68,8 +67,7 @@ const INVALID_PATH: Refusal = Refusal::Malformed("the path is invalid");
 /// The settings that decide where a request goes.
 pub(crate) struct RequestIdentifier {
     pub(crate) mirror: Mirror,
-    /// Whether the blobs that clients request from the agent as a registry mirror stay out of the
-    /// swarm.
+    /// Whether the requests for a mirrored server bypass the swarm.
     mirror_bypasses_swarm: bool,
     /// The names for this machine that loopback clients may send in `Host`.
     own_host_names: HostNames,
@@ -78,10 +76,11 @@ pub(crate) struct RequestIdentifier {
     pub(crate) hub: Option<Arc<Endpoint>>,
     endpoints: Endpoints,
     s3: S3Stores,
-    /// The trusted registries: those that are listed or mirrored, those whose TLS is intercepted,
-    /// and the hosts to which rules redirect.
+    /// The trusted registries: those in the configuration's `registries`, those that the settings
+    /// of `mirror` name, those whose TLS is intercepted, and the hosts to which rules redirect.
     trusted_registries: Vec<HostPattern>,
-    /// The upstreams that have a mirror port of their own.
+    /// The upstreams that have a *mirror port*: a port of the agent that mirrors only that server.
+    /// They may be plain file servers, so that alone does not make them trusted registries.
     mirror_port_upstreams: Vec<HostPattern>,
     /// Decrypts the credentials that the agent has encrypted (*sealed*) into a URL for a client.
     sealed_urls: SealedUrls,
@@ -139,12 +138,13 @@ impl RequestIdentifier {
         patterns.any(|pattern| server.is_allowed_by(pattern))
     }
 
-    /// Returns the server that the requests at a mirror port name, given the port's `remote`.
+    /// Returns the registry that clients mean at a mirror port, which the operator has set up to
+    /// mirror the server `remote`.
     ///
     /// Facts are stored by scheme and host. An image's name has no scheme, so containerd and
-    /// preheats name a registry with `https`, even if `insecure_http` then turns that into plain
-    /// HTTP. The port uses the same name if it leads to the same server. In an outage, its clients
-    /// then find the facts of those other pulls.
+    /// preheats name a registry with `https`, even if darter's setting `insecure_http` then turns
+    /// that into plain HTTP. The port uses the same name if it leads to the same server. In an
+    /// outage, its clients then find the facts of those other pulls.
     pub(crate) fn registry_of_mirror_port(&self, remote: Server) -> Option<Server> {
         let configured = mirror::api_server(remote).ok()?;
         let with_https = Server::https(&configured.authority()).ok()?.url("/")?;
@@ -284,8 +284,8 @@ impl RequestIdentifier {
         // service, and not from the agent's. `realm_origin` is dropped in two cases:
         // - A rule has sent a proxied request (whose `link_map` is `None`) to another registry.
         //   That rule might not cover the client's other requests.
-        // - The client never gets a stale response, so the agent need not recognise it in an
-        //   outage.
+        // - The client never gets a stale response. The agent's realm exists to see a client's
+        //   password, by which the agent recognises the client in an outage.
         let is_redirected_by_rule = client_request.link_map.is_none()
             && client_request.named_server != client_request.contacted_server;
         let operator_excludes_swarm = client_request.configured_bypass == Some(MissReason::Direct);
@@ -327,6 +327,8 @@ impl RequestIdentifier {
         sealed_password: Option<String>,
     ) -> Result<(), Refusal> {
         if inbound.agent_signs_in && !client_request.withholds_client_credentials() {
+            // The agent's own request takes the client's role here, and may have a password in its
+            // `Authorization`.
             client_request
                 .upstream_request
                 .delegate_authorization(Owner::Client);
@@ -436,14 +438,14 @@ impl RequestIdentifier {
         request: RawRequest,
         inbound: &Inbound,
     ) -> Result<ClientRequest, Refusal> {
-        let target = self.realm_keys.verified_target(request.head.uri.path());
-        let target = target.ok_or(Refusal::UnknownRealm)?;
-        let registry = target.registry.clone();
-        let api_root = format!("{}/v2/", target.path_before_v2);
+        let realm_target = self.realm_keys.verified_target(request.head.uri.path());
+        let realm_target = realm_target.ok_or(Refusal::UnknownRealm)?;
+        let registry = realm_target.registry.clone();
+        let api_root = format!("{}/v2/", realm_target.path_before_v2);
         let url = registry.url(&api_root).ok_or(INVALID_PATH)?;
         let link_map = None;
         let mut client_request = request.into_client_request(
-            Item::TokenAtAgentRealm(target.into()),
+            Item::TokenAtAgentRealm(realm_target.into()),
             registry,
             url,
             link_map,
@@ -466,7 +468,7 @@ impl RequestIdentifier {
             .is_some_and(|tunnel| tunnel.address() == address);
         client_request.is_upstream_trusted = self.is_configured(&client_request.contacted_server);
         // A *trusted client* is known to be on this machine, and may reach any server. A loopback
-        // client normally counts as one only if the listener is on loopback too.
+        // client counts as one only if the listener is on loopback too, or in pass-through mode.
         if !inbound.is_trusted_client
             && !is_intercepted_server
             && !client_request.is_upstream_trusted
@@ -485,7 +487,8 @@ impl RequestIdentifier {
         parse: Parser,
         inbound: &Inbound,
     ) -> Result<ClientRequest, Refusal> {
-        // An endpoint ignores the details that `darter get` has sent about the file.
+        // `darter get` sends a header with details about the file. An endpoint ignores the details,
+        // and only notes that the header was there.
         request.hints = FileHints {
             has_file_request_header: request.hints.has_file_request_header,
             ..FileHints::default()
@@ -550,11 +553,14 @@ impl RequestIdentifier {
         )?;
         self.classify(&mut client_request, &decision, inbound)?;
         if is_at_pull_through_cache {
+            // The setting `credentials_file` names a file with the agent's own password for a
+            // pull-through cache.
             client_request
                 .upstream_request
                 .auth
                 .may_use_credentials_file = true;
             if client_request.registry_resource().is_some() {
+                // `namespace` is the name by which the pull-through cache knows the registry.
                 client_request.upstream_request.namespace = self
                     .mirror
                     .pull_through_namespace(&client_request.named_server);
@@ -624,7 +630,6 @@ impl RequestIdentifier {
         )?;
         self.classify(&mut client_request, &decision, inbound)?;
         let cache_url_and_links = cache_url_and_links.filter(|_| decision.redirect.is_none());
-        // `namespace` is the name by which the pull-through cache knows the registry.
         let namespace = self.mirror.pull_through_namespace(&named_server);
         // Unlike `via` below, this is set for a push too. After a push, the agent must also forget
         // the digest to which the pull-through cache has resolved the pushed tag.
@@ -646,7 +651,7 @@ impl RequestIdentifier {
             raw_via_request.into_client_request(Item::Other, named_server, url, Some(links))?;
         self.classify(&mut via, &decision, inbound)?;
         via.anonymize();
-        // This lets the agent get an anonymous token, which `anonymize` alone does not allow.
+        // Without the client's credentials, the agent may still get an anonymous token.
         via.upstream_request.auth.credentials = Credentials::Anonymous;
         via.upstream_request.auth.may_use_credentials_file = true;
         via.upstream_request.namespace = namespace;
@@ -667,7 +672,7 @@ impl RequestIdentifier {
         inbound: &Inbound,
     ) -> Result<(), Refusal> {
         self.check_may_reach(client_request, inbound)?;
-        // A rule's `filter` lists the query parameters that do not identify a file.
+        // A rule's setting `filter` lists the query parameters that do not identify a file.
         client_request
             .hints
             .apply_operator_filter(decision.ignored_query_parameters);
@@ -718,11 +723,10 @@ impl RequestIdentifier {
             MissReason::Unruled
         };
         client_request.configured_bypass = (!may_use_swarm).then_some(reason);
-        // The setting `credentials_file` names a file with the agent's own password for a
-        // pull-through cache. A client that names that cache itself must get the cache's challenge
-        // at the API's root (`/v2/`), so the password is not used for that path. If the client has
-        // named the registry behind the cache, `identify_mirrored` allows the password for `/v2/`
-        // too.
+        // A client that names a pull-through cache itself must get the cache's challenge at the
+        // API's root (`/v2/`), so the agent's own password for the cache (`credentials_file`) is
+        // not used for that path. If the client has named the registry behind the cache,
+        // `identify_mirrored` allows the password for `/v2/` too.
         if client_request
             .registry_resource()
             .is_some_and(|resource| *resource != Resource::Root)
@@ -747,56 +751,6 @@ impl RequestIdentifier {
         }
         Ok(())
     }
-}
-
-/// A request whose server and item are not yet known.
-struct RawRequest {
-    head: Parts,
-    body: Option<UpstreamRequestBody>,
-    hints: FileHints,
-    quirks: Quirks,
-    client_scheme: &'static str,
-}
-
-impl RawRequest {
-    /// Builds a request to `url`. The fields that depend on the settings get defaults, which the
-    /// later steps of `RequestIdentifier::identify` replace.
-    fn into_client_request(
-        self,
-        item: Item,
-        named_server: Server,
-        url: Uri,
-        link_map: Option<LinkMap>,
-    ) -> Result<ClientRequest, Refusal> {
-        Ok(ClientRequest {
-            method: self.head.method,
-            contacted_server: server_of(&url)?,
-            quirks: self.quirks,
-            cache_control: CacheControl::from_headers(&self.head.headers),
-            upstream_request: UpstreamRequest::new(url, self.head.headers),
-            body: self.body.map(|body| Arc::new(Mutex::new(Some(body)))),
-            item,
-            requested_url: self.head.uri,
-            named_server,
-            is_upstream_trusted: false,
-            pull_through_cache_request: None,
-            is_at_endpoint: false,
-            is_last_resort_route: false,
-            has_heartbeats: false,
-            waits_for_slow_disk: false,
-            notes: Arc::default(),
-            configured_bypass: None,
-            hints: self.hints,
-            link_map,
-            outage_policy: WhenRegistryDown::Deny,
-            realm_origin: None,
-            node_identity: None,
-        })
-    }
-}
-
-fn server_of(url: &Uri) -> Result<Server, Refusal> {
-    Server::from_url(url).map_err(|_| Refusal::Malformed("the URL's host is invalid"))
 }
 
 /// Returns whether a URL is a token request by the distribution specification. Such a request

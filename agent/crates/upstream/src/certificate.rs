@@ -24,11 +24,11 @@ pub struct ClientCertificate {
 /// Identifies a client certificate among the credentials of a request. `Debug` does not show it.
 ///
 /// It is a hash that includes the private key, so that no client can compute it. That matters
-/// because the agent adds a header with the ID to a request before it hashes the headers to name
-/// facts, or passes the request to a successor (see the module `stored_form`). An agent of an
-/// earlier release, without client certificates, does not remove that header from a client's
-/// request. A client that knew the ID could send the header to such an agent, and its request would
-/// look like one with the node's certificate.
+/// because the module `stored_form` encodes the ID as the header `darter-client-certificate`. That
+/// header goes into the hash that identifies a request's credentials in facts, and into the
+/// requests that pass to a successor. An agent of an earlier release, without client certificates,
+/// does not remove the header from a client's request. A client that knew the ID could send the
+/// header to such an agent, and its request would look like one with the node's certificate.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub struct CertificateId(blake3::Hash);
 
@@ -100,8 +100,8 @@ impl ClientCertificates {
         self.0.is_empty()
     }
 
-    /// Returns the certificate for `server`. A pattern without a port covers only the ports 443 and
-    /// 80, and a server without TLS has no certificate.
+    /// Returns the certificate for `server`, or `None` if it does not use TLS. A pattern without a
+    /// port covers only the default ports.
     pub(crate) fn for_server(&self, server: &Server) -> Option<&ClientCertificate> {
         let (_, found) = self
             .0

@@ -57,20 +57,20 @@ impl Upstream {
             ));
         }
         let refresh_token = credentials.refresh_token();
-        let mut password = credentials.password;
+        let mut authorization = credentials.password;
         let mut request = Request::new(Bytes::new());
         *request.uri_mut() = realm.clone();
         *request.headers_mut() = credentials.headers;
         if let Some(refresh_token) = &refresh_token {
             // A refresh token goes in the request's body, and not in `Authorization`.
-            password = None;
+            authorization = None;
             convert_to_refresh_token_post(&mut request, refresh_token);
         }
         let response = self
             .send_following_same_server_redirects(
                 registry,
                 request,
-                password,
+                authorization,
                 credentials.certificate,
             )
             .await?;
@@ -84,9 +84,8 @@ impl Upstream {
     }
 
     /// Sends `request` to the token service of `registry` or, as for a probe, to `registry` itself,
-    /// and answers no challenge. Both servers may have a certificate from the private CA of
-    /// `registry`. If the request's extensions have an [`Auth`], only the client certificate in
-    /// that `Auth` is used.
+    /// and answers no challenge. The private CA of `registry` is trusted for both servers. If the
+    /// request's extensions have an [`Auth`], only the client certificate in that `Auth` is used.
     ///
     /// Redirects are followed on the same server. A redirect to another server is returned to the
     /// caller, with an absolute URL as its `Location`. `Cookie` and `Set-Cookie` are removed unless
@@ -102,8 +101,8 @@ impl Upstream {
         let registry = self.target(registry)?;
         let auth = request.extensions().get::<Auth>();
         let certificate = auth.and_then(|auth| auth.certificate);
-        let password = None;
-        self.send_following_same_server_redirects(&registry, request, password, certificate)
+        let authorization = None;
+        self.send_following_same_server_redirects(&registry, request, authorization, certificate)
             .await
     }
 
@@ -113,7 +112,7 @@ impl Upstream {
         &self,
         registry: &UpstreamTarget,
         request: Request<Bytes>,
-        password: Option<&Secret>,
+        authorization: Option<&Secret>,
         client_certificate: Option<CertificateId>,
     ) -> Result<Response<Incoming>, UpstreamError> {
         let (mut head, body) = request.into_parts();
@@ -132,7 +131,7 @@ impl Upstream {
                 target: &target,
                 method: &head.method,
                 headers: &head.headers,
-                authorization: password,
+                authorization,
                 client_certificate,
             };
             let mut response = self.send_retrying_once(request, body.clone()).await?;

@@ -38,10 +38,10 @@ pub(super) struct PlannedRange {
     pub(super) known: Knowledge,
     pub(super) form: Form,
     pub(super) check: Check,
-    /// The greatest offset that the client can reach before the digest is checked. If the digest
-    /// then does not match, the response is aborted, and the cluster refuses to resume the download
-    /// at any offset up to this one. In any form but `Form::Whole` it is `u64::MAX`, which covers
-    /// every offset.
+    /// The greatest offset that the client can reach before the digest is checked. It matters if
+    /// the digest then does not match. The response is aborted, but the client may keep the wrong
+    /// bytes and ask for the rest. So the cluster then refuses to resume the download at any offset
+    /// up to this one. In any form but `Form::Whole` it is `u64::MAX`, which covers every offset.
     pub(super) resume_offset_max: u64,
 }
 
@@ -229,7 +229,8 @@ impl RequestedBlob {
             && (store.is_stream_only(task)
                 || store.peek(task).is_none_or(|(_, pieces)| pieces.is_empty()));
         // A range that is the rest of the file may come from a client that resumes a download.
-        if read.resumption(self.sizes()).is_some() {
+        let may_resume_download = read.resumption(self.sizes()).is_some();
+        if may_resume_download {
             known.has_bytes_before_range = self.is_cached(Form::Whole, &(0..read.range.start));
             known.member_may_have_served_start = self.knows_holder_of_earlier_bytes();
         }
@@ -305,6 +306,7 @@ impl RequestedBlob {
             let Ok(geometry) = self.pulls.known_or_new_geometry(&task, task_length) else {
                 return false;
             };
+            // A cached search is reused only while gossip names the same holders.
             let cached_search = self
                 .pulls
                 .reads
@@ -414,8 +416,8 @@ impl RequestedBlob {
     }
 
     /// Returns whether the cache or gossip shows a member, possibly this node, that may have served
-    /// the bytes before the requested range (the *start*). The client may then be resuming a
-    /// download whose start no digest has checked.
+    /// the bytes before the requested range. The client may then be resuming a download whose
+    /// earlier bytes no digest has checked.
     fn knows_holder_of_earlier_bytes(&self) -> bool {
         let first = self.first_task();
         let stored = self.pulls.context.store.peek(&first);

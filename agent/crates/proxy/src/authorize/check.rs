@@ -87,11 +87,11 @@ pub(super) async fn item(
     };
     let status = followed.response.status();
     if !status.is_success() {
-        let access_result = result_of_refusal(followed).await;
-        // The check asks for the first byte, and perhaps only that `Range` header is refused. The
-        // client's own request is then forwarded, and gets the real response. A redirect, a 401, a
-        // 403 or a 404 normally says what the credentials may read. But a 403 may be about the
-        // range too, if a HEAD without that header succeeds.
+        let access_result = result_of_failed_response(followed).await;
+        // A check by GET asks for the first byte, and perhaps only that `Range` header is refused.
+        // The client's own request is then forwarded, and gets the real response. A redirect, a
+        // 401, a 403 or a 404 normally says what the credentials may read, and no other status
+        // does. But a 403 may be about the range too, if a HEAD without that header succeeds.
         let may_be_about_range = !item.is_manifest
             && (access_result.refuses_only_this_request()
                 || status == StatusCode::FORBIDDEN && successful_head().await.is_some());
@@ -141,7 +141,7 @@ pub(crate) async fn file(
         Err(error) => return result_of_error(error),
     };
     if !followed.response.status().is_success() {
-        return result_of_refusal(followed).await;
+        return result_of_failed_response(followed).await;
     }
     let length = followed.blob_length();
     let mut headers = followed.response.headers().clone();
@@ -271,7 +271,7 @@ async fn is_item_content(
 }
 
 /// Returns the result for a response whose status is not 2xx.
-async fn result_of_refusal(followed: FollowedResponse) -> AccessResult {
+async fn result_of_failed_response(followed: FollowedResponse) -> AccessResult {
     // If a redirect has led to another registry and that registry refuses, the client gets the
     // redirect, so that it can sign in there itself. The agent signs in there anonymously, so the
     // refusal says nothing about the client's credentials.
@@ -280,7 +280,8 @@ async fn result_of_refusal(followed: FollowedResponse) -> AccessResult {
         && status.is_client_error()
     {
         // The redirect gets the body of the other registry's refusal. It also carries that
-        // refusal's status among its `Extensions`, where `Failure::refused_by_upstream` reads it.
+        // refusal's status among its `Extensions`, so that the request counts as refused with that
+        // status, and not with the redirect's.
         redirect.extensions_mut().insert(status);
         if let UpstreamError::Refused {
             response: refusal, ..
@@ -296,7 +297,7 @@ async fn result_of_refusal(followed: FollowedResponse) -> AccessResult {
     }
     match followed.into_error().await {
         UpstreamError::Refused { response, .. } => AccessResult::Refused(*response),
-        // Some statuses are not refusals, such as the 416 for the first byte of an empty blob.
+        // Some statuses do not deny access, such as the 416 for the first byte of an empty blob.
         error => result_of_error(error),
     }
 }

@@ -67,6 +67,7 @@ pub(super) struct ListedFile {
     /// The hash that the hub sends as the entity tag.
     pub(super) etag: String,
     pub(super) length: u64,
+    /// The content's SHA-256, which the listing has only for a file in Git LFS.
     pub(super) digest: Option<Digest>,
 }
 

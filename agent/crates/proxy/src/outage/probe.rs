@@ -1,6 +1,6 @@
 //! Probes: the agent's own requests that show whether an upstream is up. A probe carries no headers
-//! or credentials of a client, so clients cannot make it fail. The exception is the probe of a tag
-//! (`ProbeRole::ClientFallbackTag`), whose path a client has chosen.
+//! or credentials of a client, so clients cannot make it fail. A client influences only the probe
+//! of a tag (`ProbeRole::ClientFallbackTag`), by choosing its path.
 //!
 //! A gateway, such as a load balancer, responds even if its back end is gone: with a 404, a 403 or
 //! an HTML page. Some working upstreams give a probe such responses too. To tell a gateway from the
@@ -126,8 +126,8 @@ impl ProbeTarget {
         }
     }
 
-    /// Returns where the baseline is stored among the facts. The subject's variant serves three
-    /// kinds of fact, and a path as its text marks a baseline.
+    /// Returns where the baseline is stored among the facts. Other kinds of fact use the same
+    /// variant of `Subject`. A baseline is the kind whose text is a URL path.
     fn baseline_key(&self) -> (Scope, Subject) {
         let scope = Scope::for_server(&self.server);
         (
@@ -354,8 +354,7 @@ impl Prober {
                     .await
             } else {
                 // Unlike `Upstream::send`, `send_without_signing_in` answers no challenge, and
-                // follows redirects only on the same server. It is named after token services, but
-                // suits any of these probes.
+                // follows redirects only on the same server.
                 self.upstream
                     .send_without_signing_in(&server_url, request)
                     .await
