@@ -146,8 +146,8 @@ impl AdminState {
     /// Asks all members about the entries of `hold`, the configuration's list of images and models
     /// that nodes must always have. The query may have these parameters:
     ///
-    /// - `age_max_ms=N`: members first check the upstream of each entry, unless they have done so
-    ///   within that time.
+    /// - `age_max_ms=N`: members first check each entry's upstream for a new revision, unless they
+    ///   have done so within that time.
     /// - `name=NAME`, which may be repeated: `age_max_ms` applies only to the named entries.
     /// - `config=HASH`: no entry counts as ready before this agent has applied the configuration
     ///   file with that hash.
@@ -177,6 +177,7 @@ impl AdminState {
             && !is_hot_restart_in_progress
             && !self.tracker.is_isolated();
         let is_config_applied = values("config").all(|hash| self.hold.has_applied_config(hash));
+        // `commander` sends the query to the peers.
         let commander = self.commander.as_ref();
         let mut views =
             hold::collect_entry_views(&self.hold, commander, knows_all_members, age_max).await;

@@ -568,8 +568,8 @@ impl Backend {
         }
         self.node_loop.abort();
         let _ = (&mut self.node_loop).await;
-        // The first `close` of the store writes its buffered pieces. The cache stays locked against
-        // a successor until `images` has saved its state too.
+        // `store.close` writes the buffered pieces, but leaves the cache locked. A successor must
+        // not get the cache before `images` has saved its state too.
         tokio::join!(self.images.close(), self.store.close());
         self.store.close_and_unlock().await;
     }

@@ -3,7 +3,7 @@
 //!
 //! A piece of a lease is *outstanding* until a member has told the home that it has the piece. A
 //! fetcher counts as silent once it has shown no sign of life for the timeout that `silence`
-//! estimates for it.
+//! estimates for it, which is at least `times::SILENCE`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -237,7 +237,7 @@ impl Leases {
     /// age of the first lease.
     #[must_use]
     pub fn retry_delay_max(&self, now: Instant) -> Option<Duration> {
-        // `fetchers_max` is the highest value to which the limit can rise.
+        // The limit can rise to at most `fetchers_max`, which counts runs and not members.
         if self.was_pause_requested || !(1..self.tuning.fetchers_max).contains(&self.active.len()) {
             return None;
         }
@@ -305,6 +305,7 @@ impl Leases {
         Lease {
             id,
             pieces,
+            // The lease expires if it is not renewed for this long.
             lapse: times::TIMEOUT,
         }
     }
@@ -472,8 +473,9 @@ pub fn next_run_piece_count(
     }
     let requests_max = REQUESTS_BASE + geometry.length() / RUN_BYTES_MAX;
     let piece_count_min = u64::from(geometry.pieces()).div_ceil(requests_max);
-    // The unassigned pieces are divided equally among the highest possible number of fetchers. A
-    // run gets half of such a share, which leaves the other half for later and shorter runs.
+    // The unassigned pieces are divided equally among the highest possible number of concurrent
+    // runs. A run gets half of such a share, which leaves the other half for later and shorter
+    // runs.
     let shares = 2 * tuning.fetchers_max as u64;
     // The cast is safe, because the result is bounded by the blob's piece count, which is a `u32`.
     u64::from(unassigned_count)

@@ -68,15 +68,16 @@ struct RunningSearch {
 struct RecentSearch {
     /// Until this time, the result is trusted and no new search begins.
     valid_until: Instant,
-    /// Until this time, a member counts as fetching the task from the registry. A search began
-    /// before that fetch was recorded, so no further search is needed meanwhile.
+    /// Until this time, a member counts as fetching the task from the registry. No new search is
+    /// needed meanwhile: if the task needed one, the home began it before leasing pieces to that
+    /// member.
     fetching_until: Instant,
     /// The number of finished searches for the task since the members last changed. Each result
     /// stays valid twice as long as the one before, up to `times::FORGET_AFTER`. So a task that no
     /// member has causes ever fewer searches.
     consecutive_searches: u32,
-    /// Whether, since the last search began, the home has forgotten a member that may still hold
-    /// pieces.
+    /// Whether, since the last search began, a member with only some of the pieces has ended its
+    /// pull or left the cluster. Only a new search tells whether those pieces are still available.
     is_outdated: bool,
 }
 

@@ -14,7 +14,7 @@
 //!
 //! | grant | covers | lasts |
 //! |---|---|---|
-//! | to anonymous clients | content known when such a client was last served | for ever |
+//! | to anonymous clients | what the upstream had confirmed when it last served one | for ever |
 //! | to credentials, for an image | that image | `login_ttl`, or for ever |
 //! | to credentials, for the repository | all its content | `login_ttl`, or a day |
 //! | to a token of unknown credentials | all the repository's content | until the token expires |
@@ -24,7 +24,8 @@
 //! grant to a token lasts no longer than a grant to credentials for the repository would, but at
 //! least a minute.
 //!
-//! A refusal ends all earlier grants of the refused client.
+//! A refusal ends the client's earlier grants in that repository. The rejection of a password ends
+//! its grants in all repositories of the server.
 
 #[cfg(test)]
 mod tests;
@@ -55,8 +56,9 @@ pub struct AccessRequest {
     /// The operator's limit on the age of any grant to credentials, which is the setting
     /// `login_ttl`.
     pub credentials_ttl: Option<Duration>,
-    /// The credentials whose grants count for the client, each judged on its own. Anonymous grants
-    /// always count, because any client could leave its credentials out.
+    /// The credentials whose grants count for the client, each judged on its own. The grants of
+    /// anonymous clients, with or without a token, always count, because any client could leave its
+    /// credentials out.
     pub credentials: Vec<Credentials>,
     /// The kind of grant that the client needs for the content.
     pub needs: RequiredGrant,
@@ -80,8 +82,8 @@ pub struct CredentialName {
     /// The name in the repository's scope, where grants are recorded.
     pub in_repository: Grantee,
     /// The name in the server's scope, which has the facts that concern all its repositories. A
-    /// rejected password is recorded there. In the forecast this name is `None`, because computing
-    /// it needs the password.
+    /// rejected password is recorded there. In the forecast this name is `None`. The forecast takes
+    /// `in_repository` from recorded grants, and has no password from which to compute this name.
     pub at_server: Option<Grantee>,
 }
 
@@ -106,8 +108,8 @@ pub enum RequiredGrant {
 pub enum ServeReason {
     /// The setting `when_registry_down` is `allow`.
     AllowPolicy,
-    /// The upstream has served an anonymous client at or after the time at which the content became
-    /// known.
+    /// The upstream has served an anonymous client at or after the time at which it first confirmed
+    /// the content.
     Public,
     /// The upstream has served the client's credentials.
     Credentials,
@@ -244,8 +246,8 @@ struct Grants<'a, F> {
 
 impl<F: FactLookup> Grants<'_, F> {
     /// Returns whether an anonymous grant covers the content. Such a grant never expires, so it
-    /// must not cover content that became known after the grant. The repository may have been made
-    /// private in between.
+    /// must not cover content that the upstream first confirmed after the grant. The repository may
+    /// have been made private in between.
     fn cover_anonymous_clients(&self, content_known_since: WallTime) -> bool {
         let is_valid = |grant: &Fact| grant.confirmed_at >= content_known_since;
         let mut anonymous = Grantee::ANONYMOUS.into_iter();

@@ -16,8 +16,8 @@ pub(super) const NAMED_HOLDERS_MAX: usize = 32;
 
 impl Swarm {
     /// Counts the holders of `piece`, except for the `distrusted` members. Those are the member
-    /// that asks for the piece, and the members that it should avoid because of complaints (see
-    /// `members_hidden_from`).
+    /// that asks for the piece, and the members that it should avoid because it or others have
+    /// complained that they fail to deliver (see `members_hidden_from`).
     pub(in crate::home) fn usable_holder_count(
         &self,
         piece: PieceIndex,
@@ -34,9 +34,10 @@ impl Swarm {
         }
     }
 
-    /// Picks one holder for each range of pieces that `requester` lacks, at random to spread the
-    /// load. `zone_request` is set if the task's members are in several zones. Only the holders in
-    /// the requester's zone count then.
+    /// Picks holders for the pieces that `requester` lacks, at random to spread the load. A piece
+    /// gets at most one holder, and consecutive pieces get the same one as long as it has them.
+    /// `zone_request` is set if the task's members are in several zones. Only the holders in the
+    /// requester's zone count then.
     pub(super) fn pick_holders(
         &self,
         requester: NodeId,

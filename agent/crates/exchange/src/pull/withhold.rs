@@ -20,8 +20,9 @@ const KEEP_ALIVE_BYTES: u64 = 4096;
 type Chunks<E> = BoxStream<'static, Result<Bytes, E>>;
 
 /// Hashes `chunks`, and withholds the last one until their hash has matched `digest`. If it does
-/// not match, the stream ends with the result of `mismatch_error`. `digest` may also be the ID of a
-/// task that has no expected digest, and any bytes then match.
+/// not match, the stream ends with the result of `mismatch_error`. `digest` may come from
+/// `TaskId::digest`, which encodes any task's ID as a `Digest` and keeps the task's kind. If that
+/// kind of task has no expected digest, any bytes match.
 pub fn verify_digest<E: Send + 'static>(
     chunks: Chunks<E>,
     digest: Digest,

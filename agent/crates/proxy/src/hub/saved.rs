@@ -24,8 +24,8 @@ use crate::outcome::Reply;
 pub struct HubDocuments(Repository);
 
 impl HubDocuments {
-    /// Returns whether a file of this length is saved as a document. A longer file needs no saving,
-    /// because it is shared through the swarm.
+    /// Returns whether a file of this length comes directly from the hub, and so is cached only if
+    /// it is saved as a document. A longer file is cached by its pull through the swarm.
     #[must_use]
     pub fn is_too_short_for_swarm(length: u64) -> bool {
         length < SWARM_FILE_BYTES_MIN
@@ -42,6 +42,8 @@ impl HubRequest<'_> {
     /// Returns the `HubDocuments` of the requested repository, or `None` if the response to this
     /// request may not be saved.
     pub(crate) fn documents(&self) -> Option<HubDocuments> {
+        // `hub_facts` records and looks up the facts that concern this request. It exists only for
+        // the reads with which a client loads a model.
         let hub_facts = self.hub_facts.as_ref()?;
         let repository = hub_facts.repository.clone();
         hub_facts.may_save().then_some(HubDocuments(repository))

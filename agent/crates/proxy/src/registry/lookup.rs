@@ -122,8 +122,8 @@ async fn find_in_order(
     let grant_query = sharing.grant_query(&query, upstream_request, needs_get_grant);
     let tags = &request.state.tags;
     let Some((resolved_tag, granted_at)) = tags.query_home(&grant_query).await else {
-        // No member has a grant. This node asks the registry, and reports the result to the grant's
-        // home, where the other members wait for it.
+        // The home has no grant. It now makes other members wait for this node's result, so this
+        // node asks the registry, and must report the result to the home.
         let own_attempt_started_at = Instant::now();
         let result = find_with_own_grant(request, &query, needs_get_grant).await;
         let grant = result.as_ref().ok().and_then(|served| {

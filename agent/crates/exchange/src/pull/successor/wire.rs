@@ -35,11 +35,11 @@ pub(super) enum Request {
     /// Asks the successor to deliver a notice about a task's wrong bytes, because the retired agent
     /// has no connections to the members. The `usize` is the number of other members to tell.
     ///
-    /// The reply is the boolean result of `wrong_bytes::notify`. The protocol has no booleans, so
-    /// the error [`PullError::UnsafeResume`] stands for `true`, and success without bytes for
-    /// `false`. The meaning of `true` depends on the kind of notice: some member has recorded that
-    /// the bytes were wrong, refuses to let a client resume its download, or has discarded its copy
-    /// of the blob.
+    /// The reply is the boolean result of `wrong_bytes::notify`. A reply can only carry bytes or an
+    /// error, so the error [`PullError::UnsafeResume`] stands for `true`, and success without bytes
+    /// for `false`. The meaning of `true` depends on the kind of notice: some member has recorded
+    /// that the bytes were wrong, refuses to let a client resume its download, or has discarded its
+    /// copy of the blob.
     Notify(TaskId, usize, DamageNotice),
 }
 
@@ -52,7 +52,7 @@ pub(super) async fn request(
     send_json(&mut connection, request)
         .await
         .or(Err(PullError::Stopping))?;
-    // The first frame has no bytes. It says whether the successor could open the blob.
+    // The first frame is a result, which says whether the successor could open the blob.
     next_chunk(&mut connection).await?;
     let chunks = stream::try_unfold(connection, |mut connection| async move {
         Ok(next_chunk(&mut connection)
@@ -101,6 +101,8 @@ where
     let _ = send_json(&mut outgoing, &result).await;
 }
 
+/// Parses a request or a result. Its error, `UnsuitedForSwarm`, means that only the upstream can
+/// serve the read.
 fn parse<T: DeserializeOwned>(json: &[u8]) -> Result<T, PullError> {
     serde_json::from_slice(json).map_err(|_| {
         PullError::unsuited("this agent and its successor do not understand each other")
