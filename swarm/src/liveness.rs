@@ -10,8 +10,9 @@ use darter_tracker::NodeId;
 
 use crate::times;
 
-/// The members that recently failed to answer a call. This node *skips* them when it chooses a
-/// task's homes. There is at most one entry for each member of the cluster.
+/// The members that recently failed to answer a call, whether they were entirely silent or still
+/// sent other packets. This node *skips* them when it chooses a task's homes. There is at most one
+/// entry for each member of the cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SilentMembers {
     members: BTreeMap<NodeId, SilentMember>,
@@ -128,7 +129,8 @@ impl OwnStallDetector {
             self.long_stall_recent_until = Some(now + times::GONE);
         }
         // Any delay of more than one `times::PULSE` is a stall. The grace period gives peers their
-        // whole timeout (`times::SILENCE`) again.
+        // whole timeout (`times::SILENCE`) again. After a long stall, it lasts for as long as that
+        // stall counts as recent.
         if lateness > times::PULSE {
             self.grace_until = self
                 .grace_until

@@ -4,7 +4,8 @@
 //! The submodules:
 //!
 //! - `environment` has the variables that the Helm chart sets in an agent's pod.
-//! - `finish` is the last step of an uninstall.
+//! - `finish` is the last step of an uninstall. It waits for the DaemonSet whose pods remove the
+//!   agent from the runtimes' configuration. Such a pod becomes ready once it has done that.
 //! - `install` imitates `install` from coreutils, which the DaemonSets of earlier releases run.
 //! - `provider` copies the kubelet's credential provider into the pod.
 //! - `termination` writes a container's termination message.
@@ -69,7 +70,7 @@ pub enum PodCommand {
     Pause,
 }
 
-/// Runs the command.
+/// Runs the command. A command's report goes to stderr, whether it tells of success or of errors.
 ///
 /// # Errors
 /// Fails if the signal handler cannot be installed.
@@ -114,6 +115,7 @@ pub async fn run(command: &PodCommand) -> anyhow::Result<()> {
         }
         PodCommand::Finish { name } => finish::run(name).await,
         PodCommand::Pause => {
+            // The kubelet never garbage-collects the image of a running container.
             signal(SignalKind::terminate())?.recv().await;
         }
     }

@@ -14,7 +14,7 @@
 //! .darter/entries/NAME/reserve         reserves disk space for the files not yet staged
 //! .darter/entries/NAME/next            a temporary name for atomic renames
 //! .darter/entries/NAME/revisions/REV/  one revision of the folder
-//! .darter/entries/NAME/retired/REV     the kernel's boot ID when REV was replaced
+//! .darter/entries/NAME/retired/REV     marks REV as replaced, and has the kernel's boot ID
 //! .darter/entries/NAME/retention       the entry's settings for its old revisions
 //! .darter/entries/NAME/removed         marks an entry that this node no longer holds
 //! .darter/entries/NAME/trash           a revision that is being deleted
@@ -93,6 +93,7 @@ pub(super) struct FolderDisk {
     root: PathBuf,
     min_free: DiskSpace,
     evict_for: EvictFor,
+    /// Where `retention` looks up which revisions pods have mounted.
     mount_table: MountTableSource,
     /// Locked while a revision is published or deleted. It is taken before `hard_links_lock`.
     revisions_lock: Mutex<()>,
@@ -453,6 +454,7 @@ impl FolderDisk {
             File::open(self.entry_directory(name).join("revisions"))?.sync_all()?;
         }
         if self.current_revision_path(name)?.as_ref() != Some(&revision) {
+            // An old revision that becomes current again must no longer be marked as replaced.
             ignore_not_found(fs::remove_file(
                 self.entry_directory(name).join("retired").join(id),
             ))?;

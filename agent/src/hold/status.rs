@@ -82,9 +82,9 @@ pub(super) struct EntryState {
     pub(super) last_attempt_at: Option<Instant>,
     /// Whether the upstream has refused the last attempt.
     pub(super) is_refused: bool,
-    /// Whether the revision on this node may be outdated. That is so if the last attempt failed
-    /// after the upstream had named another revision, or if it failed for any reason but an outage
-    /// or a rate limit. Once set, it stays set until an attempt succeeds.
+    /// Whether the revision on this node may be outdated. That is so if the last attempt found a
+    /// new revision and failed to fetch it, or if it failed for any reason but an outage or a rate
+    /// limit. Once set, it stays set until an attempt succeeds.
     pub(super) may_be_outdated: bool,
     /// Whether the last attempt got a stale response, because the upstream was down.
     pub(super) got_stale_response: bool,
@@ -119,8 +119,8 @@ impl EntryState {
         let attempt_age = self.last_attempt_at.map(|at| at.elapsed());
         // A rate limit ends within minutes, unlike an outage. So if a rate limit has kept the
         // newest commit unknown, a wait does not settle for the last known revision.
-        let awaits_end_of_rate_limit =
-            query.upstream_check_age_max.is_some() && self.is_check_rate_limited;
+        let is_wait = query.upstream_check_age_max.is_some();
+        let awaits_end_of_rate_limit = is_wait && self.is_check_rate_limited;
         let needs_attempt = awaits_end_of_rate_limit
             || query
                 .upstream_check_age_max
@@ -332,8 +332,8 @@ impl HoldStatus {
     }
 }
 
-/// Identifies the content that an entry names. The ID stays the same if the entry is renamed, or is
-/// changed to another branch, tag or commit of the same model.
+/// Identifies which image, model or file an entry names. The ID stays the same if the entry is
+/// renamed, or is changed to another branch, tag or commit of the same model.
 pub(super) fn content_id(entry: &HoldEntry) -> [u8; 32] {
     let content = match entry.parsed_source() {
         Ok(HoldSource::Model(model)) => model.name_without_revision(),

@@ -58,11 +58,11 @@ impl Downloader {
                 .flat_map(PieceRange::iter)
                 .take(piece_count),
         );
-        // This is by far the most common event, so it avoids `advance`, which goes over the task's
-        // whole state. The event can have two effects. It can trigger a turn request to this
-        // neighbour. Or it can let this node fetch more: pieces from the upstream that a neighbour
-        // still lacks can keep the node from fetching, and the neighbour may now have them. Only
-        // the second effect needs `advance`.
+        // This is by far the most common event, so it avoids `do_due_work`, which goes over the
+        // task's whole state. Usually it is enough to ask this neighbour for a turn. But this node
+        // asks for no new lease while pieces that it has fetched wait too long for a neighbour to
+        // download them. If any are waiting, the neighbour may now have them, and `do_due_work`
+        // must check whether this node can fetch more.
         if self.upstream_runs.has_pieces_awaiting_upload() {
             self.do_due_work(now);
         } else {
@@ -131,9 +131,9 @@ impl Downloader {
     /// those of its pieces that the home has told it to import. The home *marks* an exporter by
     /// listing it with an empty range.
     pub(crate) fn add_holders_named_by_home(&mut self, sources: &[PieceSource], now: Instant) {
-        // If `sources` is just one mark, the home only says that another zone pulls the task too
-        // (`import_mark::without_pieces`). Such a response has neither the holders nor the lease
-        // that this node asked for, so the node asks again at once.
+        // If `sources` is just one mark, the home only says that another zone pulls the task too.
+        // Such a response has neither the holders nor the lease that this node asked for, so the
+        // node asks again at once.
         if matches!(sources, [mark] if mark.pieces.count == 0) {
             self.link.pull_piece_calls.is_due_at_once = true;
         }
@@ -187,8 +187,8 @@ impl Downloader {
         for piece in pieces {
             if neighbour.record_offer(piece) {
                 self.pieces.add_offer(piece);
-                // This node's uploads favour the pieces that no neighbour has. `piece` is no longer
-                // one of them.
+                // `upstream_runs` tracks the pieces that no neighbour has, so that this node's
+                // uploads can favour them. `piece` is no longer one of them.
                 self.upstream_runs.mark_shared(piece);
             }
         }

@@ -2,9 +2,9 @@
 //! comma-separated list of *directives*. Each sets the global level, as in `debug`, or the level of
 //! one module, as in `module=debug`.
 //!
-//! Any filter that env_logger and `EnvFilter` accept is valid. Both treat a word that is not a
-//! level as a module to log at every level. Such a word may be a typo, so [`possible_typos`] finds
-//! it for a warning.
+//! The syntax is that of env_logger and `EnvFilter`. Both treat a word that is not a level as a
+//! module to log at every level. Such a word may be a typo, so [`possible_typos`] finds it for a
+//! warning.
 //!
 //! `moved` maps the module paths of earlier releases to the current ones.
 

@@ -49,7 +49,7 @@ pub struct NodeConfig {
     /// so other clusters cannot read this node's datagrams.
     pub cluster: String,
     /// The address that peers use for gossip and pieces. An agent without a secret has no peers,
-    /// and may have a placeholder here.
+    /// and gets 127.0.0.1 here if no address is configured or detected.
     pub advertise: IpAddr,
     /// Whether `advertise` was detected rather than configured. If so, gossip may later replace it
     /// with the local address from which this node reaches the bootstrap addresses.
@@ -202,8 +202,11 @@ pub struct LimitsConfig {
 pub struct RegistryMirror {
     /// The registry, as scheme and authority, for requests that do not name one. A request names
     /// one with the query parameter `ns`, as containerd's do. With `None`, requests that name none
-    /// are refused. The default, Docker Hub, applies only if the client is docker. A value that the
-    /// operator has set applies to all clients. `Config::is_set_explicitly` tells the two apart.
+    /// are refused.
+    ///
+    /// By default this is Docker Hub, but then it applies only to docker, and other clients are
+    /// treated as with `None`. A value that the operator has set (`Config::is_set_explicitly`)
+    /// applies to all clients.
     pub remote: Option<http::Uri>,
     /// Whether mirror requests bypass the swarm.
     pub direct: bool,

@@ -1,5 +1,11 @@
 //! Translates between the five methods of [`Tracker`] and the messages `Call` and `Reply`, in both
 //! directions.
+//!
+//! The methods are modelled on the calls of Dragonfly v1, and three names mislead:
+//!
+//! - `pull_piece` transfers no piece. It asks the home for the caller's next step, such as a lease.
+//! - `service_down` tells the home that the caller no longer downloads or serves one task.
+//! - `report_error`, with its `ClientErrorRequest`, reports a peer that has failed to deliver.
 
 use darter_swarm::wire::{Call, Reply};
 use darter_tracker::{NodeId, Tracker, TrackerError};
@@ -30,6 +36,8 @@ pub(crate) async fn dispatch<F: Future<Output = Result<Reply, TrackerError>>>(
             .report_error(home, request)
             .await
             .map(|()| Reply::Done),
+        // `Tracker` covers only a downloader's calls about its task. These are a call between two
+        // homes, and the calls that ask or tell a home which digest an image's tag resolves to.
         Call::ExchangeHomeState(_) | Call::AskTag { .. } | Call::TellTag { .. } => {
             send_other_call(call).await
         }

@@ -1,7 +1,8 @@
 //! Lists the images of all nodes, each with its forecast: the prediction of what an outage would do
 //! to it. The list has two sources: each node's inventory of its own images, and the images that
 //! the module `pulled` finds among the facts. Each member is asked for its images, its tasks and
-//! its facts, and then for the contents of manifests that it has, up to 512 per request.
+//! its facts, and then for the contents of manifests that it has, up to 512 per request. The
+//! replies about tasks make up the `Holdings`, which say which nodes have which complete tasks.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -76,8 +77,8 @@ struct CopyTotals {
     nodes: NodeOrSelfSet,
     /// Whether a node's inventory has it.
     is_in_inventory: bool,
-    /// The manifests of which every blob is on some node, each with the repository whose clients
-    /// could read those blobs.
+    /// The manifests of which every blob is on some node, each with the server and the
+    /// repository from which the image was pulled.
     complete_manifests: BTreeSet<(Scope, Digest)>,
     /// The number of nodes that keep the image and list no platforms for it.
     keepers_without_platform: usize,
@@ -102,9 +103,10 @@ impl CopyTotals {
             *self.platform_keepers.entry(platform).or_default() += usize::from(is_kept);
         }
         self.is_on_member_of_old_release |= copy.details.is_none();
-        // A member of an earlier release serves every image that it lists, but does not say when
-        // the image got its name. A name in a shared repository resolves to the image that got it
-        // last. So with the earliest possible time, the name resolves to this image only if no
+        // `named_at_if_shared` is set if the node would serve the image in a shared repository. A
+        // member of an earlier release does that for every image that it lists, but does not say
+        // when the image got its name. A name in such a repository resolves to the image that got
+        // it last. So with the earliest possible time, the name resolves to this image only if no
         // other has it.
         let details = copy.details.unwrap_or(CopyDetails {
             manifests: BTreeMap::new(),
@@ -200,18 +202,18 @@ impl Lister<'_> {
         holdings: &mut Holdings,
         totals: &Totals,
     ) -> Vec<PulledImage> {
-        // The facts may not say how clients spell a repository's name. The names in the inventories
-        // then supply the spelling.
+        // Facts are filed under the server that was contacted, which need not be the registry in
+        // the image's name. If no fact records that name, the inventories supply it.
         let known_names: Vec<&ImageName> = totals.keys().map(|(name, _)| name).collect();
         let repositories = pulled::repositories(facts, routes, known_names.into_iter());
         let manifests = repositories.iter().flat_map(PulledRepository::manifests);
         let manifests = manifests.collect();
-        let manifest_entries = holdings
+        let descriptors_by_manifest = holdings
             .read_manifests(&self.inventory.content, self.members, manifests)
             .await;
         let mut images = Vec::new();
         for repository in &repositories {
-            images.extend(repository.images(holdings, &manifest_entries));
+            images.extend(repository.images(holdings, &descriptors_by_manifest));
             tokio::task::consume_budget().await;
         }
         images

@@ -14,7 +14,8 @@ use std::path::Path;
 use super::directory::FILE_MODE;
 
 /// A file of this length or more counts as unreadable. The largest file that the agent writes is
-/// the list of the images that the cluster keeps. A full list takes a third of this length.
+/// the list of the images that the cluster keeps. With the most entries that it may have, that list
+/// takes a third of this length.
 const FILE_BYTES_MAX: u64 = 128 << 20;
 
 /// The length of the checksum in hexadecimal digits.

@@ -134,14 +134,14 @@ impl NodeActivity {
         loop {
             // Numbers, strings and lists always serialise.
             let json = serde_json::to_string(&self).unwrap_or_default();
-            if json.len() <= bytes_max || !self.halve_longest_list() {
+            if json.len() <= bytes_max || !self.shorten_lists() {
                 return json;
             }
         }
     }
 
     /// Cuts every list to half the length of the longest one. Returns `false` if all are empty.
-    fn halve_longest_list(&mut self) -> bool {
+    fn shorten_lists(&mut self) -> bool {
         let lengths = [
             self.pulls.len(),
             self.misses.len(),
@@ -289,8 +289,8 @@ mod tests {
             ["1 x 404", "1 x no route"]
         );
         assert!(counts_and_messages("other.example/a:1").is_empty());
-        // Any success at the registry resolves the failure that concerns all of it. Only a bypass
-        // would need a layer from the swarm to be resolved.
+        // The miss for the whole registry is a failure, so any success at that registry resolves
+        // it. A bypass would stay unresolved until the swarm had served a layer.
         let is_layer_from_swarm = false;
         log.record_success("r.example", is_layer_from_swarm);
         assert_eq!(counts_and_messages("r.example/b"), ["2 x 403"]);

@@ -25,9 +25,9 @@ impl Downloader {
             self.record_trial_piece(piece, now);
             self.record_arrival(piece, now);
         }
-        // Pieces from the upstream are usually new to the swarm, so they are offered to the
-        // neighbours at once. The offer of a piece from a peer may wait, so that it can cover
-        // further pieces.
+        // Pieces from the upstream are usually new to the swarm, so they are announced to the
+        // neighbours at once. The announcement of a piece from a peer may wait, so that it can
+        // cover further pieces.
         self.unannounced.announce_by(now);
         self.do_due_work(now);
     }
@@ -48,7 +48,8 @@ impl Downloader {
     /// Handles a run that ended before its last piece.
     pub fn handle_upstream_failed(&mut self, run: RunId, error_class: ErrorClass, now: Instant) {
         let has_other_credentials = false;
-        // A hedge or a tail run fetches pieces that another run covers as well.
+        // A hedge or a tail run fetches pieces that another run covers as well. So its failure
+        // neither ends a trial nor calls for a new lease.
         if self.upstream_runs.is_redundant(run) {
             self.upstream_runs
                 .record_failure(run, error_class, has_other_credentials, now);
@@ -155,8 +156,8 @@ impl Downloader {
     }
 
     /// Whether this node has a request open at the upstream, for this task or for another.
-    /// Scattered runs and runs that are about to end are ignored, as they are by the node's limit
-    /// on runs.
+    /// Scattered runs and runs that are reading their last few pieces are ignored, as they are by
+    /// the node's limit on runs.
     #[must_use]
     pub fn node_has_open_run(&self) -> bool {
         self.upstream_runs.open_run_count() + self.upstream_runs.other_pulls_run_count > 0

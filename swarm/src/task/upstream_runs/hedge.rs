@@ -19,9 +19,9 @@ impl Downloader {
     /// number of pieces that arrive in `times::TIMEOUT`. The usual pace is that of the last run
     /// that has finished or was hedged.
     ///
-    /// Until there is a usual pace, a run that is far from done is hedged only if the pull depends
-    /// on it. That is so if the pull has no neighbours, or if the run has at least half as many
-    /// pieces left as the pull has yet to request.
+    /// Until there is a usual pace, a run that is far from done is hedged only if it is the pull's
+    /// bottleneck. That is so if the pull has no neighbours, or if the run has at least half as
+    /// many pieces left as the pull has yet to request.
     pub(super) fn hedge_slow_runs(&mut self, now: Instant) {
         let is_measurement_due = |run: &Run| {
             // `Exact` means that the response ends with the run's last piece. Only a scattered run
@@ -43,8 +43,7 @@ impl Downloader {
             // A healthy run also looks slow under the agent's own bandwidth limit, and just after
             // this node was frozen or starved of CPU. `may_judge_silence` is false in the latter
             // case.
-            let has_bandwidth_limit = !self.upstream_runs.may_replace_slow_sources;
-            let may_hedge = !has_bandwidth_limit
+            let may_hedge = self.upstream_runs.may_replace_slow_sources
                 && self.upstream_runs.retry_policy.may_request(now)
                 && self.may_judge_silence(now)
                 && self

@@ -26,7 +26,7 @@ pub struct FileMetrics {
 }
 
 /// The reason the agent did not deliver a file. The client may have fallen back to the upstream.
-/// The variants' names are the values of a metric's label.
+/// The variants' names are released values of a metric's label, and must stay as they are.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, EncodeLabelValue)]
 pub enum FileFailure {
     /// The request ended before its response began, for any reason but `Source`. For example, the

@@ -30,17 +30,17 @@ pub struct BlobRequest {
     /// The ranges that the response has after `range`, if the client has requested several.
     #[serde(rename = "further")]
     pub further_ranges: Vec<Range<u64>>,
-    /// Whether the blob is a file, as opposed to a layer. A large file is shared in parts. A layer
-    /// is normally shared as one task.
+    /// Whether the blob is a file, as opposed to a registry's blob such as a layer. A large file is
+    /// shared in parts. A layer is normally shared as one task.
     #[serde(default)]
     pub is_file: bool,
     /// What the client's ranges and other headers say about its purpose.
     #[serde(default)]
     pub intent: Intent,
-    /// Whether no error status can be sent, because the response has begun or there is no client.
-    /// This matters if the upstream keeps failing. With this flag, the read waits as long as the
-    /// pull keeps trying. Without it, the read gives up before the proxy's deadline for sending the
-    /// response's headers.
+    /// Whether the response has begun, so that no error status can be sent. This matters if the
+    /// upstream keeps failing. With this flag, the read waits as long as the pull keeps trying, so
+    /// some of the agent's own reads set it too. Without it, the read gives up before the proxy's
+    /// deadline for sending the response's headers.
     #[serde(rename = "holds_out")]
     pub is_response_committed: bool,
     /// Whether the client gets no byte until the whole range has been read and checked. Reading the
@@ -141,11 +141,11 @@ impl UpstreamTakeover {
 pub struct Intent {
     /// Whether the client asks for one range that has no end, such as `bytes=100-`.
     pub is_open_ended: bool,
-    /// Whether the client may append its one range to bytes from an earlier response, without
-    /// verifying the result.
+    /// Whether the client might be resuming a download: it could append its one range to bytes from
+    /// an earlier response, without verifying the result.
     pub may_resume: bool,
     /// Whether the client's program is known to resume a download with a closed range, such as
-    /// `bytes=100-199`.
+    /// `bytes=100-199`. Even a short range at the end of a file may then be a resumed download.
     #[serde(rename = "resumes_closed")]
     pub resumes_with_closed_range: bool,
     /// Whether the client has sent `no-cache`. It then gets its bytes from the upstream, unless the
