@@ -33,7 +33,8 @@ pub enum ActivationError {
         "a socket that was passed to this process is a connection, not a listener (set Accept=no)"
     )]
     Connected,
-    /// The socket listens on an unexpected address.
+    /// The socket listens on an address that the configuration does not name. The module
+    /// `inheritance` checks this, once the configuration has been read.
     #[error(
         "a socket that was passed to this process listens on {passed}, but clients are served on \
          {}: each ListenStream= of the socket unit must be proxy.listen or one of \

@@ -234,7 +234,7 @@ impl<'a> Download<'a> {
             body.length.is_some()
                 && listed
                     .digest
-                    .is_none_or(|digest| task.content() == Some(digest))
+                    .is_none_or(|listed_digest| task.content() == Some(listed_digest))
         };
         Ok(HeldFile {
             path: listed.path.clone(),
@@ -320,7 +320,7 @@ impl<'a> Download<'a> {
         loop {
             let mut chunks: Vec<Bytes> = Vec::new();
             let mut collected_bytes = 0;
-            let start = writer.written_bytes;
+            let previously_written_bytes = writer.written_bytes;
             while collected_bytes < WRITE_BYTES
                 && let Some(chunk) = body.next_chunk(&self.progress.received_bytes).await?
             {
@@ -330,7 +330,7 @@ impl<'a> Download<'a> {
             if collected_bytes == 0 {
                 return Ok(writer);
             }
-            let end = start + collected_bytes as u64;
+            let end = previously_written_bytes + collected_bytes as u64;
             // A response without a length must not fill the disk, so `verify` fails it as soon as
             // it exceeds the listed size.
             if listed.size.is_some_and(|size| end > size) {
@@ -355,7 +355,11 @@ impl<'a> Download<'a> {
                 };
                 let pulls = &self.context.preheats.pulls;
                 pulls
-                    .replace_cached_copies_with_file(file, start, writer.written_bytes)
+                    .replace_cached_copies_with_file(
+                        file,
+                        previously_written_bytes,
+                        writer.written_bytes,
+                    )
                     .await?;
             }
         }

@@ -65,17 +65,17 @@ impl Downloader {
                 .filter(|piece| self.pieces.offer_count(*piece) == stripe_count)
         };
         // A piece of another stripe may never arrive. Its holder may fail, or the member that has
-        // received it may fail to pass it on. Once a reader has waited `stalled.timeout` for the
+        // received it may fail to pass it on. Once a reader has waited `blame_timeout` for the
         // piece, this node would blame all holders for not delivering it. So after half of that
         // time, the piece is taken from any holder.
         //
         // Every client waits for the blob's first piece. So if a neighbour other than the holders
         // offers that piece and it still has not arrived, it is taken from any holder after only
         // `SILENCE`.
-        let half_blame_timeout = self.stalled.timeout(&self.tuning) / 2;
+        let blame_timeout = self.stalled.timeout(&self.tuning);
         let is_first_and_offered_by_non_holder =
             |piece: &PieceIndex| piece.0 == 0 && self.pieces.offer_count(*piece) > stripe_count;
-        if let Some(piece) = self.first_awaited_piece(peer, wanted, half_blame_timeout, now) {
+        if let Some(piece) = self.first_awaited_piece(peer, wanted, blame_timeout / 2, now) {
             return Some(piece);
         }
         if let Some(piece) = self.first_awaited_piece(peer, wanted, times::SILENCE, now)

@@ -6,7 +6,8 @@
 //! and `field` also return `None` for a null or unset one.
 //!
 //! With `reader.is_for_another_machine`, the configuration is checked for another machine, so the
-//! files and addresses that it names are not checked.
+//! files and addresses that it names are not checked. `skip_if_for_another_machine` then returns
+//! `true`, and adds its argument to the reader's list of what was not checked.
 //!
 //! A parameter `path` is the dotted path of a key, such as `proxy.tls`. `map` is a YAML mapping.
 //! Each function of `scalar` parses the text of one value, and is named after what it parses.
@@ -158,6 +159,7 @@ pub(super) fn build_config(reader: &mut TreeReader<'_>) -> Option<Config> {
     let tag_ttl = reader.value_or_default("tag_ttl", scalar::tag_ttl);
     let manifest_ttl = reader.value_or_default("manifest_ttl", scalar::manifest_ttl);
     let piece_size = reader.value_or_default("piece_size", scalar::piece_size);
+    // This says whether clients get a blob's bytes before its digest has matched.
     let verify = reader.value_or_default("verify", scalar::verify_mode);
     let drain_timeout = reader.value_or_default("drain", |text| match quantity::duration(text)? {
         drain if (DRAIN_MIN..=DRAIN_MAX).contains(&drain) => Ok(drain),
@@ -205,7 +207,7 @@ pub(super) fn build_config(reader: &mut TreeReader<'_>) -> Option<Config> {
         rules,
         hijack,
         registries,
-        // `Config::with_node_state` fills these in later.
+        // These depend on the node, so `Config::with_node_state` loads them later.
         imported_cas: ImportedCas::default(),
         repositories,
         hold,
@@ -344,8 +346,7 @@ fn read_tls_identity(
     );
     let cert_file = cert_file?;
     let key_file = key_file?;
-    // Each call adds its file to the reader's list of what was not checked. Both calls return the
-    // same value, so `&&` adds both files or neither.
+    // Both calls return the same value, so both files are listed as not checked, or neither is.
     if reader.skip_if_for_another_machine(cert_file.display())
         && reader.skip_if_for_another_machine(key_file.display())
     {

@@ -11,18 +11,19 @@
 //!    up the facts that release 0.3.0 has stored.
 //! 3. `inventory` lists this node's images, from `containerd` and from those facts. `naming` finds
 //!    out since when each name in containerd has pointed to its current image, and `content` finds
-//!    the blobs.
+//!    an image's blobs in the cache or in the runtime's store.
 //! 4. `search` finds an image on other nodes, with the requests in `members`. `listing` lists all
 //!    images: those of the inventories, and those that `pulled` puts together from the `holdings`
 //!    (the complete tasks) of all nodes. `forecast` says what an outage would do to each image.
 //! 5. `keep` stores an image on a number of nodes.
-//! 6. `unpack` writes the layers of a `plan` into containerd's snapshots.
+//! 6. A `plan` lists the layers of one platform of an image. `unpack` writes them into containerd's
+//!    snapshots.
 //! 7. [`confirm`] asks registries for the manifests of the images that containerd has pulled
 //!    without the agent, so that there are facts to serve them in an outage. `unseen` tracks when
 //!    each was last asked for. [`listed`] has the list of containerd's images that an init
 //!    container writes for an agent without access to containerd's socket.
-//! 8. `copies` finds the layers that a client has skipped because it had them from another
-//!    repository.
+//! 8. `copies` finds the tasks that have a given blob or manifest. There may be several, because
+//!    each repository of an untrusted registry has a task of its own.
 //!
 //! The `exchange` crate transfers blobs, and `proxy::registry::shared` serves clients.
 
@@ -125,7 +126,7 @@ impl Images {
         metrics: Arc<Metrics>,
         peers: Option<(Transport, watch::Receiver<Arc<Roster>>)>,
     ) -> Arc<Self> {
-        let content = NodeBlobs::new(store.clone(), config.cache.runtime_blobs_dir.clone());
+        let node_blobs = NodeBlobs::new(store.clone(), config.cache.runtime_blobs_dir.clone());
         let runtime_socket = config.cache.runtime_socket.clone();
         let members = MemberClient::new(peers);
         let cache_directory = &config.cache.dir;
@@ -139,9 +140,9 @@ impl Images {
             cache_directory,
             &config.secrets,
         ));
-        migration::forget_unchecked_blob_claims(&facts, &content).await;
+        migration::forget_unchecked_blob_claims(&facts, &node_blobs).await;
         let inventory = Arc::new(Inventory::new(
-            content,
+            node_blobs,
             facts.into(),
             runtime_socket,
             cache_directory,
@@ -205,8 +206,8 @@ impl Images {
         }
     }
 
-    /// Returns the service that finds the layers that a client has skipped, because it had them
-    /// from another repository.
+    /// Returns the service that finds the tasks that have a given blob or manifest, such as a layer
+    /// that a client has skipped because it had it from another repository.
     #[must_use]
     pub fn blob_copies(&self) -> BlobCopies<'_> {
         BlobCopies {
@@ -377,18 +378,19 @@ impl Images {
         problem.or_else(|| lock(&self.offline_problem).clone())
     }
 
-    /// Runs the background work: keeping, unpacking, and replicating and saving facts. Never
-    /// returns.
+    /// Runs the background work: keeping, unpacking, replicating and saving facts, and removing old
+    /// grants for images that this node lacks. Never returns.
     pub fn run(self: Arc<Self>) -> BoxFuture<'static, ()> {
         Box::pin(async move {
             let facts = self.facts();
+            let list_local_digests = || self.inventory.digests();
             tokio::join!(
                 self.keeper.run(),
                 self.rollouts.announce_images_being_pulled(),
                 self.unpacker.run(&self.rollouts),
                 facts.run_publish_loop(),
                 facts.keys().save_and_share_former_keys(&self.members),
-                facts.run_trim_loop(|| self.inventory.digests()),
+                facts.run_trim_loop(list_local_digests),
                 facts.run_save_loop()
             );
         })
@@ -448,13 +450,15 @@ impl Images {
                     members::send_list(stream, self.lister().own_copies().await).await
                 }
                 Some(ImageRequest::ListTasks) => {
+                    // A fingerprint is a short hash of a task's ID. Each group fits into one frame.
                     let fingerprint_groups = holdings::own_fingerprints(&self.inventory.content);
                     members::send_list(stream, fingerprint_groups).await
                 }
                 Some(ImageRequest::ReadManifests(manifests)) => {
-                    let content = &self.inventory.content;
-                    let entries = holdings::read_own_manifests(content, manifests).await;
-                    members::send_list(stream, entries).await
+                    let node_blobs = &self.inventory.content;
+                    let entries_by_manifest =
+                        holdings::read_own_manifests(node_blobs, manifests).await;
+                    members::send_list(stream, entries_by_manifest).await
                 }
                 Some(ImageRequest::SelectFacts(filter)) => {
                     self.facts().send_selected(stream, &filter).await

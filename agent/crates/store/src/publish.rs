@@ -21,7 +21,8 @@ use super::{verify, writeback};
 /// Marks a blob as complete, which lets readers have its last piece. Then publishes the blob, or
 /// schedules that. The blob must have matched its digest, or have all pieces and no digest.
 ///
-/// `generation` identifies the pass that has hashed the whole blob (see the module `digest`).
+/// A blob's *generation* grows whenever a piece that has been hashed is dropped. `generation` is
+/// the one in which the whole blob was hashed.
 /// Returns `false` if the bytes have changed since they were hashed, so hashing must start over.
 pub(super) fn mark_complete_and_publish(
     blob: &Arc<Blob>,
@@ -104,12 +105,14 @@ fn relocate(
             return Ok(());
         }
         let directory = &blob.context.directory;
-        let digest = blob.task().digest();
-        let changed = directory.relocate(from, to, digest).inspect_err(|_| {
-            // One of the files may have moved. If it cannot be moved back, the next attempt to open
-            // the files fails, and removes the blob from the store.
-            drop(directory.relocate(to, from, digest));
-        })?;
+        let name_on_disk = blob.task().digest();
+        let changed = directory
+            .relocate(from, to, name_on_disk)
+            .inspect_err(|_| {
+                // One of the files may have moved. If it cannot be moved back, the next attempt to
+                // open the files fails, and removes the blob from the store.
+                drop(directory.relocate(to, from, name_on_disk));
+            })?;
         blob.with_state(|state| state.area = to);
         changed
     };
@@ -160,9 +163,9 @@ pub(super) fn poison(
 /// again, because the replacement piece has not been hashed with the others.
 ///
 /// A piece is *forged* if it matches the midstates that a member has vouched for (see
-/// `guarantees`), but not the digest in its proof. If the blob is incomplete, such a piece poisons
-/// the blob. Clients may already have received the forged bytes. If the piece were only replaced,
-/// the blob would match its digest, and their downloads would end as a success.
+/// `guarantees`), but not the piece's own digest in its proof. If the blob is incomplete, such a
+/// piece poisons the blob. Clients may already have received the forged bytes. If the piece were
+/// only replaced, the blob would match its digest, and their downloads would end as a success.
 pub(super) fn drop_corrupt_piece(blob: &Blob, files: &BlobFiles, piece: PieceIndex) {
     // The lock keeps the replacement piece from being written before the files have left `blobs/`.
     // Otherwise a crash could leave a published blob with a piece that was never hashed with the

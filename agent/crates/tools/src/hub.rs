@@ -58,7 +58,7 @@ pub struct UserHub {
     /// The hub in `HF_ENDPOINT`, if that is set. Otherwise `switch_to_agent_hub` may put the URL of
     /// an agent's `/hf` endpoint here. `None` means the public hub.
     pub endpoint: Option<Url>,
-    /// The value of the `Authorization` header for the hub in `endpoint`.
+    /// The value of the `Authorization` header for the hub at [`Self::url`].
     pub authorization: Option<String>,
     /// Whether the token, if there is one, comes from the file that `hf auth login` has saved, and
     /// not from a variable. Unlike a variable, that file does not show that the user wants this

@@ -51,7 +51,8 @@ impl Integrity {
 
     /// Makes this node refuse a client that resumes its download of a task at any byte offset up to
     /// `resume_offset_max`, the furthest that a client can have read in the wrong copy. Unlike
-    /// `wrong_bytes::report_wrong_bytes`, this tells no other member and writes no file.
+    /// `wrong_bytes::report_wrong_bytes`, this tells no other member and does not save
+    /// `damage_log`. The refusal survives a restart only if a later report saves that log.
     pub(super) fn refuse_resume_up_to(&self, task: TaskId, resume_offset_max: u64, now: Instant) {
         self.damage_log.record(task, resume_offset_max, now);
     }

@@ -38,8 +38,9 @@ pub(crate) struct FileChecks {
     /// Has two kinds of entry. The hash of a server and credentials maps to `true` if the server
     /// has accepted those credentials. An [`UpstreamRequest::url_and_credentials_hash`] maps to
     /// `false` if the last check of that request was refused. The table grants nothing:
-    /// `file::access` only uses it to predict a refusal. It then checks with a GET, because the
-    /// refusal of a HEAD has no body to pass on to the client.
+    /// `file::access` only uses it to predict a refusal, of a password that has not been accepted
+    /// yet or of a request that was refused before. It then checks with a GET, because the refusal
+    /// of a HEAD has no body to pass on to the client.
     pub(crate) head_or_get_hints: LruTable<blake3::Hash, bool, { CHECKS_MAX.get() }>,
 }
 

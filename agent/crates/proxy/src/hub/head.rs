@@ -82,6 +82,7 @@ impl HubRequest<'_> {
                 if file.digest.is_none() && file.etag_as_digest().is_some() {
                     file.digest = self.digest_from_api(upstream_request, &file).await;
                 }
+                // `grants` caches the file's whole description, even if `is_granted` is false.
                 self.grants.insert(upstream_request, &file);
                 if let Some(hub_facts) = &self.hub_facts {
                     hub_facts.record_file(&file);
@@ -198,8 +199,9 @@ impl HubRequest<'_> {
                     .forward(client_request, Some(MissReason::Unsuited))
                     .await;
             }
-            // The GET only fetches the refusal's body. If it meets a redirect or an outage instead,
-            // the refusal of the HEAD stands.
+            // The GET is sent to get the refusal's body. If it succeeds or is redirected instead,
+            // the client gets that response. After any other failure, such as an outage, the client
+            // gets the refusal of the HEAD.
             let mut upstream_request = client_request.upstream_request.clone();
             upstream_request.url = head_response.url.clone();
             let follows_redirects = false;

@@ -58,6 +58,7 @@ pub(super) fn check_after_pull(request: &RegistryRequest<'_>, manifest: Digest) 
         && recently_started.insert_if_absent((request.repository.clone(), manifest))
     {
         let work = check.run(CHECK_INTERVAL_AFTER_PULL);
+        // If too many checks are running, `spawn` drops this one.
         request.state.identity_checks_after_pull.spawn(work);
     }
 }
@@ -84,7 +85,7 @@ pub(super) fn check_after_refusal(request: &RegistryRequest<'_>) {
 
 /// Asks the provider for another password, if the request had a password of the node identity and
 /// `status` may be a refusal of that password. If there is a new password, the request with it is
-/// saved in `ClientRequest::notes` for a second attempt. Returns whether the refused password may
+/// saved for the second attempt of the client's request. Returns whether the refused password may
 /// have expired.
 pub(super) async fn renew_refused_password(
     request: &RegistryRequest<'_>,
@@ -154,6 +155,7 @@ impl IdentityCheck {
     ) -> Option<Self> {
         let client_request = request.client_request;
         let identity = client_request.node_identity.clone()?;
+        // This is the identity under which the client's own grants are recorded for outages.
         let client_identity = request.principal().identity;
         let is_needed = !client_identity.is_anonymous()
             && client_identity != OutageIdentity::Node
@@ -213,7 +215,8 @@ impl IdentityCheck {
         let mut subjects = Vec::new();
         // The identity has one grantee for each current or retired cluster secret.
         for grantee in grants.node_identity_grantees(&self.repository) {
-            subjects.push(Subject::Access(grantee));
+            let repository_access = Subject::Access(grantee);
+            subjects.push(repository_access);
             subjects.extend(
                 self.manifest
                     .map(|manifest| Subject::image_access(grantee, manifest)),
