@@ -28,8 +28,8 @@ pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// server is overloaded, and retrying later puts less load on it.
 pub(super) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A failed request to the API server. The list-and-watch loop retries after every failure, even
-/// after one that only the operator can fix.
+/// A failed request to the API server. The list-and-watch loop in the module `follow` retries after
+/// every failure, even after one that only the operator can fix.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum RequestError {
     /// The server's address is not configured, the credentials cannot be read, or the request

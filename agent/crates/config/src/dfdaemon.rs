@@ -46,7 +46,7 @@ const NO_PEERS_NOTE: &str =
 const TOP_LEVEL: &str = "";
 
 /// Passed to `Importer::read_field` in place of a key of the result, if the v1 value cannot make
-/// the result invalid. No origin is recorded for such a value.
+/// the result invalid. The position of such a value in the v1 file is not recorded.
 const NO_TARGET: &str = "";
 
 /// The key of a problem or a note that is about the whole file.

@@ -11,8 +11,9 @@
 //!
 //! [`members`] sends requests to other members. Through that module, [`command`] forwards an
 //! operator's commands, [`member_names`] caches the members' names, and [`reports`] collects their
-//! health. `notes` stores short texts for other members to read. [`traces`] exports spans to a
-//! collector, and [`traffic`] counts the bytes received from each peer.
+//! health. `notes` stores short texts for other members to read, such as the current version of an
+//! S3 object. [`traces`] exports spans to a collector, and [`traffic`] counts the bytes received
+//! from each peer.
 //!
 //! The `swarm` crate makes the decisions, and the `transport` crate connects the members.
 

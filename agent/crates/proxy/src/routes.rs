@@ -47,11 +47,12 @@ impl PullRoutes for Proxy {
             // If a pull-through cache is configured, requests to the mirror go there. The agent
             // then contacts the registry itself only for a client that uses it as a proxy. For
             // HTTPS, the agent sees such a request only with TLS interception.
+            let registry = &client_request.named_server;
             let is_intercepted = self
                 .hijack
                 .iter()
-                .any(|interception| interception.intercepts(&client_request.named_server));
-            let can_use_proxy = is_intercepted || !client_request.named_server.is_https();
+                .any(|interception| interception.intercepts(registry));
+            let can_use_proxy = is_intercepted || !registry.is_https();
             let reaches_registry = to_pull_through_cache.is_none() || can_use_proxy;
             let direct = reaches_registry.then_some(client_request);
             for route in to_pull_through_cache
@@ -95,10 +96,11 @@ fn pull_route(proxy: &Proxy, client_request: ClientRequest) -> Option<PullRoute>
         client_request.outage_policy,
     )?;
     let grants = &proxy.pipeline.services().authorizer.outage_grants;
+    let key_of_facts = repository.fact_scope();
     Some(PullRoute {
         has_node_identity: client_request.node_identity.is_some(),
         node_identity_grantees: grants.node_identity_grantees(&repository),
-        scope: repository.fact_scope(),
+        scope: key_of_facts,
         policy: repository.when_registry_down,
         is_trusted: client_request.is_upstream_trusted,
         is_bypassed: client_request.configured_bypass.is_some(),

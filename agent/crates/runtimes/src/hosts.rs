@@ -54,12 +54,12 @@ pub(super) struct HostsConfig {
 
 impl HostsConfig {
     /// Looks up the registry `name` as containerd does: the first existing directory wins, whatever
-    /// it contains. `first_folder` is the first directory of `config_path`, and `fallback_folders`
-    /// are the later ones. `name` may be `_default`.
+    /// it contains. `first_folder` is the first directory of `config_path`, and `later_folders`
+    /// are the others. `name` may be `_default`.
     pub(super) fn find(
         root: &FsRoot,
         first_folder: &Path,
-        fallback_folders: &[PathBuf],
+        later_folders: &[PathBuf],
         name: &str,
     ) -> anyhow::Result<Self> {
         // containerd tries `HOST_PORT_`, then `HOST:PORT`, then `_default`.
@@ -72,7 +72,7 @@ impl HostsConfig {
             .chain([name, DEFAULT_FOLDER])
             .collect();
         let folders =
-            std::iter::once(first_folder).chain(fallback_folders.iter().map(PathBuf::as_path));
+            std::iter::once(first_folder).chain(later_folders.iter().map(PathBuf::as_path));
         let source_folder = folders
             .flat_map(|folder| names.iter().map(|name| folder.join(name)))
             .find(|candidate| root.locate(candidate).exists());

@@ -54,7 +54,7 @@ impl RuntimeTls {
     }
 
     /// Adds the certificates that containerd finds in `folders`, the directories of its
-    /// `config_path`. The fallback directory `_default` counts only for the `configured`
+    /// `config_path`. The directory `_default` counts only for the `configured`
     /// registries, which are those that `darter node configure` sets up.
     pub(super) fn add_from_hosts_folders(
         &mut self,

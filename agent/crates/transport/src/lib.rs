@@ -113,7 +113,8 @@ impl Transport {
     /// address also accepts IPv4.
     ///
     /// # Errors
-    /// [`NetError::Bind`] and [`NetError::Certify`].
+    /// [`NetError::Bind`] if the address cannot be bound, and [`NetError::Certify`] if TLS cannot
+    /// be set up with `node_key`.
     ///
     /// # Panics
     /// Panics outside a tokio runtime.
@@ -292,7 +293,9 @@ impl Transport {
             tcp::TcpOpenError::StillDialling => FallbackToQuicReason::Slow,
             tcp::TcpOpenError::PortClosed => FallbackToQuicReason::Closed,
             tcp::TcpOpenError::Silent => FallbackToQuicReason::Silent,
+            // Either side has too many connections, dials or waiting callers.
             tcp::TcpOpenError::LimitReached => FallbackToQuicReason::Full,
+            // Either side has rejected the other's certificate.
             tcp::TcpOpenError::IdentityRejected(_) => FallbackToQuicReason::Refused,
             tcp::TcpOpenError::Broken => FallbackToQuicReason::Broken,
             // TCP to this peer has failed recently, so it was not tried again.
@@ -304,7 +307,8 @@ impl Transport {
         self.open_quic(peer).await
     }
 
-    /// Opens a stream over TCP. Calls for one peer reuse its idle connections.
+    /// Opens a stream over TCP. Calls for one peer reuse its idle connections. If this node has
+    /// TCP disabled, the error is `PortClosed`, as if the peer had it disabled.
     async fn open_tcp(&self, peer: Peer) -> Result<PeerStream, tcp::TcpOpenError> {
         let open_tx = self
             .shared

@@ -26,7 +26,8 @@ use super::identity::{self, CertificateRefusal, CertifyError, TlsCredentials};
 /// The protocol and its version. Incompatible agents fail at the handshake.
 pub(super) const ALPN: &[u8] = b"darter/1";
 
-/// Builds the TLS configurations of one agent.
+/// Builds the TLS configurations of one agent. Any failure to build one is reported as a
+/// `CertifyError`, like a failure to create the agent's certificate.
 #[derive(Debug)]
 pub(super) struct TlsConfigs {
     keys: Arc<ClusterKeys>,

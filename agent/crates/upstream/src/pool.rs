@@ -133,10 +133,9 @@ impl Purpose {
 pub(super) struct PoolKey {
     pub(super) credentials: CredentialHash,
     pub(super) purpose: Purpose,
-    /// The private CA of the registry whose redirect or challenge has named the server, or else the
-    /// CA that is configured for the server itself. If both exist, the TLS handshake uses the
-    /// server's own. This is part of the key, so that a connection that was verified with the CA is
-    /// not reused for requests that do not trust that CA.
+    /// A private CA that the requests trust. A server that has no CA configured is verified with
+    /// this one, as when a registry with a private CA redirects to a storage server. It is part of
+    /// the key, so that such a connection is not reused for requests that do not trust that CA.
     pub(super) ca: Option<PrivateCa>,
     /// Set if the connections may present a client certificate.
     pub(super) certificate: Option<CertificateId>,
@@ -154,7 +153,7 @@ pub(super) struct ClientPool {
 }
 
 impl ClientPool {
-    /// Returns the HTTP client for `key`.
+    /// Returns the HTTP client for `key`. `egress` dials its connections.
     pub(super) fn client(
         &self,
         egress: &Arc<Egress>,

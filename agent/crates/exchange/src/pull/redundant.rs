@@ -1,9 +1,9 @@
 //! Decides which new layers this node need not write to its cache.
 //!
 //! A container runtime does not ask for a layer twice, so the cached copy serves only other nodes.
-//! A layer's home picks a few holders to *advertise* the layer, which means to announce it in
-//! gossip. Only a node that does not advertise a layer drops it. So the last copy is not dropped,
-//! in whichever order the nodes decide.
+//! A layer's home picks a few holders, the *advertisers*, to announce the layer in gossip. Only a
+//! node that does not announce a layer drops it. So the last copy is not dropped, in whichever
+//! order the nodes decide.
 
 use std::sync::Arc;
 
@@ -26,8 +26,8 @@ impl Pulls {
         self.context.store.set_redundancy_rule(is_redundant);
     }
 
-    /// Returns whether enough other members advertise the complete layer, this node does not
-    /// advertise it, and only container runtimes have read it here.
+    /// Returns whether enough other members announce the complete layer, this node does not
+    /// announce it, and only container runtimes have read it here.
     fn is_redundant(&self, task: &TaskId) -> bool {
         let Some(gossip) = &self.context.gossip else {
             return false;

@@ -45,7 +45,8 @@ pub(crate) fn repositories_with_tag(
     let request_for = |url| UpstreamRequest::new(url, HeaderMap::new());
     let request_through_mirror = mirrored.map(|mirrored| UpstreamRequest {
         // If there is a pull-through cache, this names the registry in the `ns` parameter that the
-        // cache gets.
+        // cache gets. If one cache serves several registries under the same URL, it also becomes
+        // part of the repository's name.
         namespace: mirror.pull_through_namespace(&mirrored.named_server),
         ..request_for(mirrored.contacted_url)
     });

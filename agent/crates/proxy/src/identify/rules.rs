@@ -48,6 +48,8 @@ pub(crate) struct RuleDecision<'a> {
     /// except for a package that a mirror's client asks for.
     pub(crate) shares_files: bool,
     /// Whether the operator has excluded the swarm explicitly, as with a rule that sets `direct`.
+    /// This is only the reason for a bypass. If one of the two fields above lets the swarm serve
+    /// the URL, that field wins.
     pub(crate) operator_excludes_swarm: bool,
     /// Whether the scheme becomes https.
     pub(crate) use_https: bool,

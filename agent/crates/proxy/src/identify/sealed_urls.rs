@@ -48,8 +48,8 @@ impl SealedUrls {
             return None;
         }
         let path = client_request.requested_url.path_and_query()?.as_str();
-        // If the agent signs in for the client, these headers also encode that delegation, so it is
-        // sealed too.
+        // These are the request's headers. If the agent signs in for the client, that delegation is
+        // encoded among them, so that it is sealed too.
         let mut credentials = client_request
             .upstream_request
             .headers_to_hash_or_seal()

@@ -33,6 +33,7 @@ pub(crate) async fn reclassify_as_outage(
 ) -> Result<Description, Failure> {
     match result {
         Err(failure) => Err(reclassify_refusal_as_outage(monitor, route, failure).await),
+        // A `Reply` is a complete response, whereas `Content` is a blob that is yet to be opened.
         Ok(Description::Reply(reply)) => {
             let status = reply.response.status();
             let headers = reply.response.headers();

@@ -77,9 +77,9 @@ fn plan_hosts_file_with_agent(
     let entry = agent_entry(&upstream, setup.tls_cert());
     let mut entry = insert_agent_entry_first(&path, &mut document, &agent_url, entry)?;
     if let Some(entry) = &mut entry {
-        // containerd normally falls back to the registry itself when all mirrors fail. If this file
-        // rules that out for tags, the entry makes containerd send a header that tells the agent
-        // so.
+        // containerd normally falls back to the registry itself when all mirrors fail. It cannot do
+        // so for a tag if no host in `hosts.toml` is the registry with the capability `resolve`.
+        // The entry then makes containerd send a header that tells the agent so.
         fallback::set_no_fallback_directive(entry, upstream.client_has_no_fallback);
     }
     let credential = lookup.credentials.sealed_authorization(host, &setup.config);
@@ -101,6 +101,7 @@ fn plan_hosts_file_with_agent(
         plan.add_host_before_agent(Some(host), &path, &first);
     }
     plan.notes.extend(upstream.notes);
+    // The operator may edit the file too, so darter owns only a part of its text.
     plan.files.push(DesiredFile {
         is_secret: has_credentials,
         ..DesiredFile::partly_owned(path, text, hosts.mode)
@@ -128,8 +129,8 @@ pub(super) fn link_below_unsplit_config_path(
     };
     let root = &setup.root;
     let name = host.map_or_else(|| DEFAULT_FOLDER.to_owned(), registry_name);
-    let no_fallback_folders = &[];
-    let existing = HostsConfig::find(root, unsplit_path, no_fallback_folders, &name)?;
+    let no_later_folders = &[];
+    let existing = HostsConfig::find(root, unsplit_path, no_later_folders, &name)?;
     let canonical = |path: &Path| fs::canonicalize(root.locate(path)).ok();
     // The lookup may find a link to the `_default` in one of `config_path`'s directories. Such a
     // link does not count as a directory of the operator, so the registry still gets its own link.

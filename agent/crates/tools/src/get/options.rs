@@ -264,12 +264,14 @@ impl FromStr for SourceUrl {
 }
 
 impl SourceUrl {
-    /// Creates the URL of a model or one of its files.
+    /// Creates the URL of a model or one of its files. `user_hub` has the URL of the hub to use,
+    /// and the user's token for it.
     fn from_model(model: Model, user_hub: &UserHub) -> Result<Self, String> {
         let hub: Self = user_hub.url().parse()?;
         let hub_url = hub.url.as_str();
         let commit = None;
         let with_sizes = false;
+        // A path without a final slash may name a file or a folder. It is taken as a file here.
         let url = match model.possible_file_path() {
             Some(file) => model.file_url(hub_url, commit, file),
             None => model.revision_info_url(hub_url, model.revision(), with_sizes),
@@ -396,6 +398,7 @@ impl GetOptions {
                 .context("there is no home directory: pass the file with --netrc-file")?,
             None => return Ok(None),
         };
+        // The message hides a path that looks like a secret, which the user may pass by mistake.
         let text = fs::read_to_string(&file).with_context(|| {
             format!(
                 "{} cannot be read",
@@ -490,6 +493,7 @@ mod tests {
     #[test]
     fn invalid_headers_addresses_rates_and_timeouts_are_refused() {
         for wrong in [
+            // The command sets ranges itself.
             "-H Range:bytes=0-1",
             "-H x",
             "-H :x",

@@ -32,7 +32,7 @@ use crate::error::NetError;
 const TLS_WRITE_BYTES_MAX: usize = 260 * 1024;
 
 /// The keep-alive interval while this side reads the peer's data. It is well below the 500 ms of
-/// silence after which the sending peer gives its upload slot to another downloader.
+/// silence after which the sending peer stops waiting for this side, and serves another downloader.
 const READ_KEEP_ALIVE_INTERVAL: Duration = Duration::from_millis(100);
 
 const CHUNK_HEADER_BYTES: usize = 4;
@@ -40,8 +40,9 @@ const CHUNK_HEADER_BYTES: usize = 4;
 const KIND_SHIFT: u32 = 29;
 /// The largest data chunk. Control chunks such as keep-alives can be sent only between data chunks.
 const CHUNK_BYTES_MAX: usize = 1024 * 1024;
-/// The most buffers that one write passes to TLS. They suffice for a data chunk (its header, a
-/// message and a piece), the control chunks queued before it, and `End`.
+/// The most buffers that one write passes to TLS. They suffice for a data chunk (its header, an
+/// encoded message, and the piece's bytes that follow the message), the control chunks queued
+/// before it, and `End`.
 const IO_SLICES_MAX: usize = 8;
 /// The most bytes of an abandoned stream that are read and discarded. Beyond this, the connection
 /// is closed instead.
@@ -155,7 +156,8 @@ impl Conn {
     // === Sending ===
 
     /// Writes `buffers` in order, followed by `End` if `is_last` is set. Ready once the socket has
-    /// accepted everything. Bytes that remain in `buffers` have not been accepted yet.
+    /// accepted everything. Bytes are removed from `buffers` as they are queued, so after `Pending`
+    /// the caller passes the same `buffers` again.
     pub(super) fn poll_write(
         &mut self,
         cx: &mut Context<'_>,
@@ -476,7 +478,8 @@ impl Conn {
     }
 
     /// Completes the stream on both sides and discards its remaining data, so that the next stream
-    /// can begin. Fails with `AbortedByPeer` if there is too much to discard (`DISCARD_BYTES_MAX`).
+    /// can begin. If there is too much to discard (`DISCARD_BYTES_MAX`), this side gives up, with
+    /// the same error as if the peer had aborted the stream.
     pub(super) fn poll_finish(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), NetError>> {
         let has_passed_all_data = true;
         self.end_sending(has_passed_all_data);

@@ -18,6 +18,7 @@ impl PullIo {
         };
         if let Some(piece) = self.next_needed_piece(&pull.downloader) {
             let wait = self.cause_of_delay(piece, &pull.downloader, now);
+            // The account has the download's waiting times as well as its byte counts.
             self.byte_account()
                 .record_wait(wait, self.status.started_at, now);
         }
@@ -41,11 +42,12 @@ impl PullIo {
         let handle = self.pull_handle();
         let is_paused = downloader.is_upstream_paused(now);
         let has_neighbours = downloader.neighbours().next().is_some();
+        let is_received_but_not_stored = || handle.piece_log.has_arrived(piece);
         // `bandwidth_limit` covers the configured bandwidth limits of this download and of the
         // whole node.
         if handle.download.bandwidth_limit.is_exceeded() {
             Wait::Limit
-        } else if handle.piece_log.has_arrived(piece) {
+        } else if is_received_but_not_stored() {
             Wait::Storing
         } else if self.runs.values().any(|run| run.pieces.contains(piece)) {
             Wait::Upstream
@@ -57,11 +59,11 @@ impl PullIo {
             Wait::Home
         } else if is_paused || downloader.node_has_open_run() {
             // No request has failed, so a pause here comes from the home, for example while the
-            // upstream is preparing another node's response. An open run that fetches other pieces,
-            // even for another pull, delays this piece too, because the node limits its runs.
+            // upstream is preparing another node's response. A run in progress for other pieces,
+            // even of another pull, delays this piece too, because the node limits its runs.
             Wait::Upstream
         } else if has_neighbours {
-            // The neighbours download the blob too, and none of them has the piece yet.
+            // The other downloads are those of the neighbours. None of them has the piece yet.
             Wait::OtherDownloads
         } else {
             // The home has replied. Usually this node is still connecting to the holders that the
