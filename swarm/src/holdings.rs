@@ -7,9 +7,11 @@
 //! where the *sequence* counts an agent's events since its start. Reordered or repeated events
 //! therefore yield the same state, as long as none of the limits below is reached.
 //!
-//! A restarted agent has a new ID, and so is a new author. The events of an honest author therefore
-//! all have the same epoch. The records of a member that is down are hidden rather than removed,
-//! because the member may have been declared dead by mistake.
+//! An event has the epoch of its author's start, and a restarted agent has a new ID, which makes it
+//! a new author. For an honest author, the sequence alone therefore decides the order.
+//!
+//! The records of a member that is down are hidden rather than removed, because the member may have
+//! been declared dead by mistake.
 //!
 //! Signatures are verified before an event gets here. This module does not know which individual
 //! pieces a member has: neighbours tell each other that directly. Nor does it know what is in this

@@ -34,8 +34,8 @@ pub(super) struct BuildInfo {
     version: &'static str,
     arch: &'static str,
     os: &'static str,
-    /// Serialized as the commit ID. That ID is known only at run time, so the field stores nothing,
-    /// which lets `BUILD_INFO` be a constant.
+    /// Serialized as the commit ID. Only the binary's crate embeds that ID, and passes it on at run
+    /// time. So the field stores nothing, which lets `BUILD_INFO` be a constant.
     #[serde(serialize_with = "commit")]
     commit: (),
 }

@@ -52,7 +52,8 @@ impl AdminState {
         let Some(mut saved) = lock(&self.runtime_problems.0).clone() else {
             return RuntimeConfigStatus::Unknown;
         };
-        // Requests may have disproved further problems since the file was last read.
+        // Requests may have disproved further problems since the file was last read. A problem may
+        // concern all unnamed registries, which are those outside `trusted_registries`.
         saved.drop_connected_registries(
             &self
                 .metrics

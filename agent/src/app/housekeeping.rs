@@ -19,7 +19,8 @@ const SWEEP_INTERVAL: Duration = Duration::from_secs(15);
 /// ten seconds, and this is far shorter, so that the agent usually frees space first.
 const FREE_SPACE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The shortest interval between log lines about evictions. The debug log names each blob.
+/// The shortest interval between log lines about evictions. They give only a count, because the
+/// store names each evicted blob in the debug log.
 const SUMMARY_INTERVAL: Duration = Duration::from_secs(300);
 
 /// The most evictions that are reported to homes at once. Further ones wait for a report to finish.

@@ -63,9 +63,11 @@ impl FileBody {
         &mut self,
         received_bytes: &AtomicU64,
     ) -> Result<Option<Bytes>, FetchError> {
-        let path = || redact(&self.url);
+        let redacted_url = || redact(&self.url);
         let chunk = self.chunks.try_next().await;
-        let Some(chunk) = chunk.map_err(|_| FetchError::ResponseEndedEarly { path: path() })?
+        let Some(chunk) = chunk.map_err(|_| FetchError::ResponseEndedEarly {
+            path: redacted_url(),
+        })?
         else {
             return Ok(None);
         };
@@ -78,7 +80,7 @@ impl FileBody {
             && *first == b'<'
         {
             return Err(FetchError::NotTheRequestedFile {
-                path: path(),
+                path: redacted_url(),
                 status: StatusCode::OK,
             });
         }

@@ -1,7 +1,8 @@
 //! One *round* of DNS queries for a name: its SRV records and their targets' addresses, or else its
 //! own addresses.
 //!
-//! The results are bootstrap addresses, which this crate calls *seeds*.
+//! The results are bootstrap addresses, which this crate calls *seeds*. A *source* is one
+//! configured way to find them, here the name.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -31,7 +32,8 @@ const SRV_TIMEOUT: Duration = Duration::from_secs(3);
 /// How many rounds in a row a name's SRV query may fail while the seeds from its last SRV records
 /// stay in use. After that, a round goes on to the next SRV name or to the A and AAAA records, and
 /// replaces the seeds with what it finds there. It does not do so sooner, because the last SRV
-/// records may name a port other than `DnsQuery::port`, which A and AAAA records are given.
+/// records may name a port other than `DnsQuery::port`, which is the port of the seeds from A and
+/// AAAA records.
 const SRV_FAILURES_MAX: u32 = 5;
 
 /// The limit on concurrent lookups of SRV targets whose addresses the SRV response did not include.
@@ -50,8 +52,9 @@ pub(super) enum LookupError {
     Resolver(#[from] NetError),
     #[error("the resolver refuses to answer for this name")]
     Refused,
-    /// The records do not fit in a response, and no other query has found addresses. The operator
-    /// must fix this.
+    /// The records do not fit in a response. This is an error for the SRV records of a name that
+    /// begins with `_`, and for A or AAAA records if the other address family has none. The
+    /// operator must fix it.
     #[error(
         "the name has more records than fit in a DNS response; publish some of them under a \
          separate name, or use another kind of discovery"
@@ -67,8 +70,8 @@ pub(super) struct LookupRound {
     pub(super) seeds: BTreeSet<SocketAddr>,
     /// How long the whole result is valid.
     pub(super) ttl: Duration,
-    /// Whether every A and AAAA query was answered. For an unanswered query, `seeds` has the
-    /// addresses from the previous round.
+    /// Whether every A and AAAA query was answered. If one was not, `seeds` has the previous
+    /// round's addresses for each address family in which that query's target now has none.
     pub(super) all_queries_answered: bool,
 }
 
@@ -161,7 +164,8 @@ impl DnsClient {
                 .clone(),
         };
         let mut ttl = Duration::MAX;
-        let mut has_usable_response = false;
+        // An answer is definite if it has records or says that there are none. A refusal is not.
+        let mut has_definite_answer = false;
         let mut has_too_many_srv_records = false;
         for name in query.srv_names() {
             let found = timeout(
@@ -187,7 +191,7 @@ impl DnsClient {
                     return Ok(self.resolve_targets(&resolver, &lookup, ttl).await);
                 }
                 LookupResult::NoRecords(negative_ttl) => {
-                    has_usable_response = true;
+                    has_definite_answer = true;
                     ttl = ttl.min(negative_ttl.unwrap_or(ttl));
                 }
                 LookupResult::Refused => {}
@@ -214,7 +218,7 @@ impl DnsClient {
                 ttl,
                 all_queries_answered: true,
             };
-            return if has_usable_response {
+            return if has_definite_answer {
                 Ok(empty_round)
             } else {
                 Err(LookupError::Refused)
@@ -295,12 +299,12 @@ impl DnsClient {
                 round.all_queries_answered = false;
                 // Earlier addresses fill in only for an address family that has none in this round.
                 // The result of `is_ipv4` stands for the family.
-                let answered_families =
+                let families_with_addresses =
                     BTreeSet::from_iter(target.addresses.iter().map(IpAddr::is_ipv4));
                 let earlier = self.last_addresses.get(&target.name).into_iter().flatten();
                 target
                     .addresses
-                    .extend(earlier.filter(|ip| !answered_families.contains(&ip.is_ipv4())));
+                    .extend(earlier.filter(|ip| !families_with_addresses.contains(&ip.is_ipv4())));
             }
             round.ttl = round.ttl.min(target.ttl);
             round.seeds.extend(
@@ -418,19 +422,19 @@ async fn resolve_addresses(
         look_up(resolver, name.clone(), RecordType::AAAA),
     );
     let mut target = ResolvedTarget::new(name, port);
-    let mut has_usable_response = false;
+    let mut has_definite_answer = false;
     let mut failure = None;
     for found in [v4, v6] {
         match found {
             Ok(LookupResult::Records(lookup)) => {
-                has_usable_response = true;
+                has_definite_answer = true;
                 for record in lookup.answers() {
                     target.ttl = target.ttl.min(record_ttl(record));
                     target.addresses.extend(record.data.ip_addr());
                 }
             }
             Ok(LookupResult::NoRecords(negative_ttl)) => {
-                has_usable_response = true;
+                has_definite_answer = true;
                 target.ttl = target.ttl.min(negative_ttl.unwrap_or(target.ttl));
             }
             // A server may serve one family and refuse the other. The refused query still counts as
@@ -448,7 +452,7 @@ async fn resolve_addresses(
         Some(LookupError::TooManyRecords) if target.addresses.is_empty() => {
             Err(LookupError::TooManyRecords)
         }
-        failure if !has_usable_response => Err(failure.unwrap_or(LookupError::Refused)),
+        failure if !has_definite_answer => Err(failure.unwrap_or(LookupError::Refused)),
         _ => Ok(target),
     }
 }

@@ -25,22 +25,23 @@ pub struct Sizes {
     /// default needs new IDs for the segments. To get them, change the hash's context string in
     /// `exchange::pull::segments`.
     pub first_segment_bytes: u64,
-    /// A range that extends to the end of a blob and is longer than this counts as a resumed
-    /// download, which is refused if the client may have received wrong bytes earlier. A shorter
-    /// range may be a read of an archive's table of contents, which is also at the end.
+    /// The longest range at the end of a blob that may be a read of an archive's table of contents.
+    /// A longer range from inside the blob to its end counts as a resumed download, which is
+    /// refused if the client may have received wrong bytes earlier.
     ///
     /// The value has a second use. An excerpt is normally used only if fetching the blob's own,
     /// larger pieces would waste too many bytes. But if a member already has the excerpt, a range
     /// of up to this length may be read from it in any case, wherever the range lies.
     pub short_tail_bytes_max: u64,
     /// The longest range that is read from an excerpt: a second task with a blob's bytes in small
-    /// pieces. An excerpt's pull fetches several ranges with one request.
+    /// pieces.
     pub excerpt_range_bytes_max: u64,
     /// The number of bytes at the end of a download that are withheld until the download has been
     /// verified. They include the footer of a zip or Parquet file. If a download is aborted as
     /// corrupt, its client thus resumes at an offset before the footer. The agent can refuse that
-    /// request, and still serve a client that only reads the footer. If a client downloads a whole
-    /// blob that is not split into parts, the last piece is withheld instead.
+    /// request by its offset, however short it is, and still serve a client that only reads the
+    /// footer. If a client downloads a whole blob that is not split into parts, the last piece is
+    /// withheld instead.
     pub withheld_bytes: u64,
     /// The smallest blob that goes through the write buffer, the memory in which new blobs wait for
     /// the disk. Smaller ones cost the disk little, so they are written at once. Unlike larger

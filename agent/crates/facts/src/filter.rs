@@ -20,7 +20,7 @@ pub struct FactFilter {
 }
 
 impl FactFilter {
-    /// Returns a filter that passes all of `words`.
+    /// Returns a filter that contains all of `words`.
     pub fn new(words: &[String]) -> Self {
         let mut filter = Self {
             bits: vec![0; FILTER_BYTES_MAX.min(words.len() * BYTES_PER_WORD)],
@@ -33,7 +33,7 @@ impl FactFilter {
         filter
     }
 
-    /// Returns a filter that passes every word.
+    /// Returns a filter that contains every word.
     #[must_use]
     pub fn all() -> Self {
         Self {
@@ -61,16 +61,18 @@ impl FactFilter {
             // `Access` is a grant for the repository. A grant to one short-lived token does not
             // matter, because the prediction is for a new node, which would not have that token.
             Subject::Access(grantee) => !matches!(grantee, Grantee::Token(_)),
-            // A `NarrowAccess` is a grant for less than the repository. If it is for one image, its
-            // text is the digest of that image's manifest.
+            // `TagForNoIndexClients` is a tag as it resolves for clients that accept no image
+            // index. A `NarrowAccess` is a grant for less than the repository. If it is for one
+            // image, its text is the digest of that image's manifest.
             Subject::Tag(word)
             | Subject::TagForNoIndexClients(word)
             | Subject::NarrowAccess(_, word) => self.may_contain(word),
             Subject::Manifest(digest) => self.may_contain(&digest.to_string()),
+            // This fact says how image names spell the repository, so it concerns all its images.
             Subject::TrustedRepositoryName => true,
-            // Of these three kinds, only the fact about a GET of a manifest matters. It says
-            // whether the registry has blocked that manifest. Its text is `MANIFEST_GET_PREFIX`
-            // followed by the manifest's digest.
+            // Facts about a realm or a probe's baseline do not matter. A fact about a GET of a
+            // manifest does, because it says whether the registry has blocked that manifest. Its
+            // text is `MANIFEST_GET_PREFIX` followed by the manifest's digest.
             Subject::RealmOrBaselineOrManifestGet(text) => text
                 .strip_prefix(MANIFEST_GET_PREFIX)
                 .is_some_and(|digest| self.may_contain(digest)),
@@ -86,7 +88,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_filter_passes_all_its_words_and_few_others() {
+    fn a_filter_contains_all_its_words_and_few_others() {
         for (count, false_positive_percent_max) in [(0, 0), (5000, 4), (100_000, 13)] {
             let words = Vec::from_iter((0..count).map(|number| format!("v{number}")));
             let filter = FactFilter::new(&words);

@@ -58,7 +58,7 @@ pub(crate) fn record_outcome(
             let why_stale_was_denied = client_request.notes.why_stale_was_denied.get();
             match (&failure, why_stale_was_denied) {
                 (_, Some(why)) if failure.may_be_outage() => {
-                    record_stale_refused(requested, &failure, why, metrics);
+                    record_stale_denied(requested, &failure, why, metrics);
                 }
                 (
                     Failure::ErrorResponse {
@@ -108,12 +108,7 @@ pub(crate) fn record_outcome(
 /// Records a request in an outage that has got no stale response because the client is not allowed
 /// to have the image. The text `why` names the setting `when_registry_down` or the registry's
 /// earlier refusal of this image, and so says more than the upstream's status.
-fn record_stale_refused(
-    requested: &RequestedItem,
-    failure: &Failure,
-    why: &str,
-    metrics: &Metrics,
-) {
+fn record_stale_denied(requested: &RequestedItem, failure: &Failure, why: &str, metrics: &Metrics) {
     let misses = &metrics.misses;
     match describe_failure(requested, failure) {
         // The cause of the upstream's failure is recorded too. A registry that sends no response
@@ -240,8 +235,9 @@ fn record_mirror_sign_in(
         Item::TokenAtAgentRealm(_) if outcome.is_err() => {
             challenges.forget_challenge(&requested.host)
         }
-        // Without `link_map`, the client uses the registry's own URLs. It has thus turned to the
-        // registry through the agent's proxy, so its pull still goes through the agent.
+        // `link_map` maps the registry's URLs to the agent's. A client without one uses the
+        // registry's own URLs. It has thus turned to the registry through the agent's proxy, so its
+        // pull still goes through the agent.
         Item::Registry(_) if client_request.link_map.is_none() => {
             challenges.forget_challenge(&requested.host)
         }
@@ -310,8 +306,8 @@ pub(crate) fn record_failure(requested: &RequestedItem, failure: &Failure, metri
     }
 }
 
-/// Returns the reason and the text with which a failure is recorded. Returns `None` for a refusal
-/// that only the client can fix, and for an upstream's error response.
+/// Returns the reason and the text with which a failure is recorded. Returns `None` for an
+/// upstream's error response, and for most of the agent's refusals, such as of a malformed request.
 fn describe_failure(requested: &RequestedItem, failure: &Failure) -> Option<(MissReason, String)> {
     let description = match failure {
         Failure::RefusedByAgent(
@@ -602,8 +598,8 @@ pub(crate) fn registry_error(
 
 /// Returns the URL on the admin port at which `darter get` can follow a task's progress.
 fn progress_url(admin_address: SocketAddr, task: TaskId) -> Option<HeaderValue> {
-    // The client is on this host. If the admin port listens on all addresses, the client can
-    // therefore reach it on loopback.
+    // If the admin port listens on all addresses, the URL names loopback, because `darter get`
+    // usually runs on this host.
     let ip = if !admin_address.ip().is_unspecified() {
         admin_address.ip()
     } else if admin_address.is_ipv4() {

@@ -48,11 +48,11 @@ pub(crate) async fn configure(
     let cache_dir = config.cache.dir.clone();
     let mut lines = Vec::new();
     let mut problems = Vec::new();
-    let mut was_test_unobservable = false;
+    let mut was_test_skipped = false;
     match write_and_test(args, config, &mut problems).await {
         Ok(written) => {
             lines = written.lines;
-            was_test_unobservable = written.was_test_unobservable;
+            was_test_skipped = written.was_test_skipped;
         }
         Err(error) => {
             problems.push(Problem::from_error(&error, ALL_REGISTRIES_LABEL));
@@ -67,7 +67,7 @@ pub(crate) async fn configure(
         .collect();
     // An empty list of problems would tell the agent that the runtime pulls through the agent. If
     // that could not be tested, the saved list is removed instead.
-    let saved = if was_test_unobservable && problems.is_empty() {
+    let saved = if was_test_skipped && problems.is_empty() {
         problem::remove_saved_problems(&cache_dir).context(PROBLEMS_FILE)
     } else {
         problem::save(&cache_dir, &problems)
@@ -83,10 +83,10 @@ pub(crate) async fn configure(
 struct Written {
     /// The lines of the report.
     lines: Vec<String>,
-    /// Whether the test that the runtime pulls through the agent (`connection`) was left out. That
-    /// test needs an agent that reports the requests which it gets from the runtime, and there was
-    /// none. This does not count as a problem.
-    was_test_unobservable: bool,
+    /// Whether the test that the runtime pulls through the agent (`connection`) was skipped because
+    /// its result could not be observed: there was no agent that reports the requests which it gets
+    /// from the runtime. This does not count as a problem.
+    was_test_skipped: bool,
 }
 
 /// Writes the files of the registries that can be configured, and tests that the runtime uses the
@@ -162,7 +162,7 @@ async fn write_and_test(
     } else {
         plan.next_steps
     };
-    // This reports a runtime that uses an outbound HTTP proxy other than the agent.
+    // It is a problem if the runtime uses an outbound HTTP proxy other than the agent.
     problems.extend(company_proxy::find(&setup));
     lines.splice(..0, connection_test.summary);
     lines.extend(report_lines(
@@ -173,7 +173,7 @@ async fn write_and_test(
     ));
     Ok(Written {
         lines,
-        was_test_unobservable: connection_test.was_skipped_as_unobservable,
+        was_test_skipped: connection_test.was_skipped_as_unobservable,
     })
 }
 

@@ -150,6 +150,7 @@ impl<'a> GetContext<'a> {
             .as_str()
             .parse()
             .map_err(|error: http::uri::InvalidUri| {
+                // `Broken` stands for any attempt that has got no complete response.
                 let cause = request::AttemptError::Broken(format!("invalid URL: {error}"));
                 // The error needs a `BypassReason`, but the agent has not been tried. `Asked` is
                 // only a placeholder.
@@ -224,7 +225,7 @@ async fn run_interruptibly<T>(
     }
 }
 
-/// Returns the warnings to print before an invocation that bypasses the agent.
+/// Returns the warnings about `--insecure` and `--cacerts`, if those are set.
 fn tls_option_warnings(options: &GetOptions) -> Vec<&'static str> {
     let mut lines = Vec::new();
     if options.insecure {

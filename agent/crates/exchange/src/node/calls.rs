@@ -30,7 +30,7 @@ pub(super) struct PendingCalls<'a, T> {
     /// The outgoing calls in progress.
     pub(super) outgoing: FuturesUnordered<BoxFuture<'static, CallOutcome>>,
     /// The callers outside the node's loop (see `gossip::tracker`) that wait for the reply to an
-    /// outgoing call.
+    /// outgoing call. They get it when the node outputs `NodeOutput::Replied`.
     pub(super) callers_outside_loop: BTreeMap<RequestNumber, oneshot::Sender<Reply>>,
     /// The callers of incoming calls that are answered only after a search for holders.
     pub(super) waiting_for_search: BTreeMap<RequestNumber, oneshot::Sender<Reply>>,
@@ -109,13 +109,14 @@ impl<T: Tracker + 'static> NodeLoop<'_, T> {
         let now = clock::now();
         match outcome.reply {
             Ok(mut reply) => {
-                if let Some((pull, node_access)) =
+                if let Some((pull, step)) =
                     outcome.task.and_then(|task| self.pull_io_and_step(&task))
                 {
-                    // The reply may contain a pause, which applies to the upstream requests with
-                    // one client's credentials. If the pull can use another client's credentials,
-                    // it removes the pause from the reply.
-                    pull.record_and_adjust_reply(&mut reply, node_access.node);
+                    // If the reply makes the pull use the upstream instead of peers, the pull
+                    // records why. The reply may also pause the upstream requests with one client's
+                    // credentials. If the pull can use another client's credentials, it removes the
+                    // pause from the reply.
+                    pull.record_and_adjust_reply(&mut reply, step.node);
                 }
                 self.node.handle_reply(number, reply, now);
             }

@@ -94,8 +94,8 @@ impl Run {
         is_awaited: bool,
         mut credits: mpsc::Receiver<u32>,
     ) -> Result<(), RunError> {
-        // Send the request only with the first credit, so that a delayed run does not leave a
-        // response of the upstream unread.
+        // Send the request only once the first credit has come. Otherwise the upstream's response
+        // would lie unread until then.
         let mut batch_pieces_left = credits.recv().await.ok_or(RunError::Unwanted)?;
         let mut body = self.await_headers(self.request(pieces, is_awaited)).await?;
         // The response has confirmed the blob's length, so the blob's disk space can be reserved. A
@@ -115,8 +115,8 @@ impl Run {
             let next_piece_done_at = clock::now() + 2 * clock::since(piece_began_at) + times::PULSE;
             // The run ends between two pieces if the agent is due to stop before the next piece is
             // done. The run still finishes if only its last piece is left. That piece may be short
-            // enough to arrive in time. And if the URL is signed, the upstream may refuse a further
-            // request for the piece.
+            // enough to arrive in time. It would otherwise need a request of its own, which the
+            // upstream may refuse if the URL is signed.
             let has_several_left = piece.0 + 2 < pieces.end();
             if has_several_left && self.pulls.running.stops_before(next_piece_done_at) {
                 break;
@@ -252,13 +252,12 @@ impl Run {
             .download
             .account
             .add_bytes_from_upstream(u64::from(length));
+        let fetcher = context.node_key.id();
         for piece in pieces.iter() {
             tracing::debug!(task = %blob.task(), piece = piece.0, peer = "registry",
                 "downloading piece"
             );
-            handle
-                .piece_log
-                .record_arrival(piece, context.node_key.id());
+            handle.piece_log.record_arrival(piece, fetcher);
         }
         sign_and_store(context, blob, pieces, chunks).await?;
         let reported = handle

@@ -191,8 +191,8 @@ impl PullIo {
         &self.entry.pulls.context
     }
 
-    /// Returns an event for each change of the readers or of the blob's status, until the pull ends
-    /// or the agent stops.
+    /// Returns an event for each change of the readers or of the blob's status, and one when the
+    /// agent begins to stop. The stream ends with the pull.
     pub(crate) fn watch_changes(&self) -> BoxStream<'static, PullInput> {
         let reader_changes = stream::unfold(self.entry.handle.clone(), async |handle| {
             handle.readers_changed.notified().await;

@@ -1,9 +1,11 @@
 //! Serves the images of `shared` repositories from other nodes, when the registry does not have
 //! them. The operator marks a repository as `shared` in the configuration.
 //!
-//! The registry is asked before the nodes are searched, so its tags take precedence. A blob is
-//! served only if an image in the same repository contains it. Sharing a repository thus exposes no
-//! other repository (rule S39 in `docs/dev/requirements.md`).
+//! The registry is asked before the nodes are searched, so its tags take precedence. Only what a
+//! search has just found is served without asking the registry again.
+//!
+//! A blob is served only if an image in the same repository contains it. Sharing a repository thus
+//! exposes no other repository (rule S39 in `docs/dev/requirements.md`).
 //!
 //! The `images` crate finds the images on the nodes. During an outage, `registry::outage` serves
 //! the repositories that are not shared.
@@ -31,6 +33,8 @@ use crate::{body, range};
 /// Returns whether a client might write to the registry on the basis of a tag that it resolves.
 /// Given an outdated digest from a pull-through cache, such a client could delete or retag the
 /// wrong image. Any client with credentials might do so, unless its program is known to only read.
+///
+/// `identify` uses this to choose the route for a tag, whether or not its repository is shared.
 pub(crate) fn might_delete_or_retag(request: &UpstreamRequest, quirks: Quirks) -> bool {
     quirks.has(Quirk::MayDeleteOrRetag)
         || (!quirks.has(Quirk::OnlyReads) && !Principal::of(request).identity.is_anonymous())
@@ -116,8 +120,8 @@ pub(super) async fn stale_response<'a>(
 }
 
 /// Returns the requested repository with its tag or digest, and the `Images` in which to look it
-/// up. Returns `None` unless the request is part of a pull from a shared repository, and the client
-/// accepts a response that the registry has not just confirmed.
+/// up. Returns `None` unless the request is part of a pull from a shared repository of a trusted
+/// registry, and the client accepts a response that the registry has not just confirmed.
 fn shared_image_name<'a>(request: &RegistryRequest<'a>) -> Option<(&'a Images, ImageName)> {
     let images = request.state.images.as_ref()?;
     let name = request.trusted_image_name()?;

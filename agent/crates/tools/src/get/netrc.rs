@@ -1,7 +1,8 @@
 //! Looks up credentials in a `.netrc` file.
 //!
 //! The keywords are those that curl 7.88 reads: `machine`, `default`, `login` and `password`.
-//! Macros (`macdef`) and anything else are skipped. The first matching entry wins.
+//! Macros (`macdef`), `account` with its value, and any other word are skipped. The first matching
+//! entry wins.
 //!
 //! <https://github.com/curl/curl/blob/master/docs/cmdline-opts/netrc.md>
 
