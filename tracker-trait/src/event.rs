@@ -49,16 +49,16 @@ pub enum EventBody {
         /// The task.
         task: TaskId,
     },
-    /// The geometry of a task. A member that has not stored the task uses the geometry that most
-    /// authors have announced.
+    /// The geometry of a task: not only its length, but also its piece size. A member that has not
+    /// stored the task uses the geometry that most authors have announced.
     Length {
         /// The task.
         task: TaskId,
-        /// Its length and piece size.
+        /// Its geometry.
         geometry: Geometry,
     },
     /// The author has lost its state or is a new home, and asks holders to announce themselves
-    /// again. Only earlier releases send it.
+    /// again. Only earlier releases send it, but the agent still responds if it names a task.
     Recover {
         /// The task, or `None` for all tasks. The agent ignores an event with `None`.
         task: Option<TaskId>,

@@ -108,6 +108,7 @@ pub async fn preheat(args: &PreheatArgs) -> anyhow::Result<()> {
     let (failed_unpacks, other_unpacks): (Vec<_>, Vec<_>) =
         status.unpack.iter().partition(|node| node.has_failed());
     let mut lines = NodeUnpack::summary(other_unpacks);
+    // A notice is a message from the agent that is no error, such as advice.
     if let Some(notice) = &status.notice {
         print_error(&format!(
             "{}: {}",
@@ -115,7 +116,8 @@ pub async fn preheat(args: &PreheatArgs) -> anyhow::Result<()> {
             sanitized(notice)
         ));
     }
-    if status.status == PreheatPhase::Success {
+    let has_succeeded = status.status == PreheatPhase::Success;
+    if has_succeeded {
         let location = match status.nodes {
             0 | 1 => "agent's cache".to_owned(),
             nodes => format!("cache of {nodes} nodes"),
@@ -125,10 +127,10 @@ pub async fn preheat(args: &PreheatArgs) -> anyhow::Result<()> {
             .map(|copies| format!(", and kept on {copies} of the nodes"));
         let kept = kept.unwrap_or_default();
         let what = shown_name(&args.what);
-        let received_size = ByteSize(status.done);
+        let received_by_this_node = ByteSize(status.done);
         lines.insert(
             0,
-            format!("{what} is in the {location}{kept}: {received_size}"),
+            format!("{what} is in the {location}{kept}: {received_by_this_node}"),
         );
         // This node is always preheated, so a count of one means that no other node has matched.
         match args.nodes.as_ref().filter(|_| status.nodes <= 1) {
@@ -151,7 +153,7 @@ pub async fn preheat(args: &PreheatArgs) -> anyhow::Result<()> {
         // A closed stdout must not change the exit status.
         let _ = print(&line);
     }
-    if status.status == PreheatPhase::Success {
+    if has_succeeded {
         return Ok(());
     }
     let error = status.error_msg;
@@ -263,8 +265,7 @@ async fn run_to_completion(
     request: &PreheatRequest,
 ) -> anyhow::Result<PreheatStatus> {
     let mut id = match start(agent, request).await {
-        // A `PreheatError` means that the agent is stopping.
-        Err(error) if error.is::<PreheatError>() => start_at_successor(agent, request).await?,
+        Err(error) if is_agent_stopping(&error) => start_at_successor(agent, request).await?,
         started => started?,
     };
     for _ in 0..RESTARTS_MAX {
@@ -286,7 +287,7 @@ async fn start_at_successor(agent: &AdminArgs, request: &PreheatRequest) -> anyh
     loop {
         sleep(POLL_INTERVAL).await;
         match start(agent, request).await {
-            Err(error) if error.is::<PreheatError>() && began.elapsed() < DRAIN_TIMEOUT => {
+            Err(error) if is_agent_stopping(&error) && began.elapsed() < DRAIN_TIMEOUT => {
                 last_draining_at = Instant::now()
             }
             Err(_) if last_draining_at.elapsed() < RESTART_TIMEOUT => {}
@@ -295,8 +296,13 @@ async fn start_at_successor(agent: &AdminArgs, request: &PreheatRequest) -> anyh
     }
 }
 
-/// Starts a preheat, and returns its ID. The error is a [`PreheatError`] if the agent says that it
-/// is stopping, and in no other case.
+/// Returns whether [`start`] has failed because the agent is stopping. That is the only
+/// [`PreheatError`] that it returns.
+fn is_agent_stopping(error: &anyhow::Error) -> bool {
+    error.is::<PreheatError>()
+}
+
+/// Starts a preheat, and returns its ID.
 async fn start(agent: &AdminArgs, request: &PreheatRequest) -> anyhow::Result<String> {
     let request = serde_json::to_value(request)?;
     let post = async || {
@@ -339,7 +345,8 @@ async fn show_progress(agent: &AdminArgs, id: &str) -> anyhow::Result<Option<Pre
         else {
             return Ok(None);
         };
-        // A preheat that a user has cancelled must not be started again.
+        // A preheat that a user has cancelled must not be started again. The agent's error message
+        // for it ends with "it was cancelled".
         if reply["message"]
             .as_str()
             .is_some_and(|message| message.ends_with(CANCELLED_MESSAGE_SUFFIX))
@@ -486,6 +493,7 @@ fn ensure_secrets_stay_local(admin: SocketAddr, secret_labels: &[&str]) -> anyho
 fn may_have_secret_in_url(url: &str) -> bool {
     let without_fragment = url.split('#').next().unwrap_or_default();
     let requested = without_fragment.trim_end_matches('?');
+    // `redact` misses a password that contains a character such as `#`.
     redact(requested) != requested || redact_password(url) != url
 }
 

@@ -97,6 +97,7 @@ pub(super) struct HoldContext {
     /// The shared state of preheat jobs. Such a job downloads each entry.
     pub(super) preheats: PreheatContext,
     pub(super) status: Arc<HoldStatus>,
+    /// The held folders on this node's disk.
     pub(super) disk: Arc<FolderDisk>,
     /// All blocking work on the disk. The agent waits for it to end before a successor starts.
     disk_jobs: TaskTracker,
@@ -153,16 +154,19 @@ impl HoldContext {
         lock.lock_owned().await
     }
 
-    /// Returns the preheat that fetches an entry to this node. For an image, this also returns the
-    /// digest that its tag has now, if the registry reports it. The preheat then fetches that
-    /// digest, even if the tag moves. Each call reads the credentials from the entry's `login_file`
-    /// again. Like the kubelet, it tries each password of a pull Secret until one works. The
-    /// preheat records in `stale_responses` whether it has got a stale response.
+    /// Returns the preheat that fetches an entry to this node. `source` is the parsed form of the
+    /// text `entry.source`. For an image, this also returns the digest that its tag has now, if the
+    /// registry reports it. The preheat then fetches that digest, even if the tag moves. It records
+    /// in `stale_flags` whether it has got a stale response, and whether a rate limit was the
+    /// reason.
+    ///
+    /// Each call reads the credentials from the entry's `login_file` again. For an image, that may
+    /// be a pull Secret with several passwords. Like the kubelet, this tries each until one works.
     pub(super) async fn build_preheat_job(
         &self,
         entry: &HoldEntry,
         source: &HoldSource,
-        stale_responses: &Arc<StaleResponseFlags>,
+        stale_flags: &Arc<StaleResponseFlags>,
     ) -> Result<(PreheatJob, Option<Digest>), HoldError> {
         let mut request = match source {
             HoldSource::Image(image) => {
@@ -171,12 +175,12 @@ impl HoldContext {
             HoldSource::Model(_) => PreheatRequest::new(PreheatKind::Model, entry.source.clone()),
             HoldSource::File(_) => PreheatRequest::new(PreheatKind::File, entry.source.clone()),
         };
-        // If `unpack` were `None`, the setting for the image's repository would apply in place of
-        // the entry's.
+        // This is set even if it is false. With `None`, the `unpack` setting of the image's
+        // repository would apply in place of the entry's.
         request.unpack = Some(entry.unpack);
         let resolve = async |request: &PreheatRequest| {
             let mut job = PreheatJob::new(request, &self.preheats)?;
-            job.client.stale_responses = stale_responses.clone();
+            job.client.stale_responses = stale_flags.clone();
             let digest = job.resolve_and_use_image_digest().await?;
             Ok::<_, HoldError>((job, digest))
         };

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use darter_common::labels::{LabelSelector, Labels, ZONE_LABEL};
 use darter_config::Config;
-use darter_discovery::kubernetes;
+use darter_discovery::kubernetes::{self, ZONE as TOPOLOGY_ZONE_LABEL};
 use darter_tracker::Role;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
@@ -32,7 +32,8 @@ pub(super) struct NodeLabels {
 }
 
 impl NodeLabels {
-    /// `pod_node` names the Kubernetes node of the agent's pod, if the agent runs in a pod.
+    /// `pod_node` names the Kubernetes node of the agent's pod, if the agent runs in a pod. It is
+    /// used unless the configuration names a Kubernetes node.
     pub(super) fn new(config: &Config, pod_node: Option<String>) -> Self {
         let mut configured_labels = config.node.labels.clone();
         configured_labels.extend(
@@ -62,7 +63,7 @@ impl NodeLabels {
         }
         let mut labels = self.kubernetes_labels().await?;
         // A selector may name Kubernetes' `topology.kubernetes.io/zone` as just `zone`.
-        if let Some(zone) = labels.get(kubernetes::ZONE).cloned() {
+        if let Some(zone) = labels.get(TOPOLOGY_ZONE_LABEL).cloned() {
             labels.insert(ZONE_LABEL.to_owned(), zone);
         }
         labels.extend(self.configured_labels.clone());

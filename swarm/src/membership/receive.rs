@@ -8,7 +8,7 @@ use std::time::Instant;
 use foca::{Codec, Header, Message, PostcardCodec};
 
 use super::compare::{self, Comparison};
-use super::fallback::Transport;
+use super::fallback::Transport as GossipTransport;
 use super::identity::SwimIdentity;
 use super::limits::MESSAGE_BYTES_MAX;
 use super::paths::{self, AddressFamilies};
@@ -36,7 +36,7 @@ impl Membership {
         datagram: &[u8],
         now: Instant,
     ) -> Result<(), DropReason> {
-        self.receive(Transport::Udp, from, datagram, now)
+        self.receive(GossipTransport::Udp, from, datagram, now)
     }
 
     /// Like [`Self::handle_datagram`], for a datagram that has arrived on the TCP connection whose
@@ -50,12 +50,12 @@ impl Membership {
         datagram: &[u8],
         now: Instant,
     ) -> Result<(), DropReason> {
-        self.receive(Transport::Tcp(from), from, datagram, now)
+        self.receive(GossipTransport::Tcp(from), from, datagram, now)
     }
 
     fn receive(
         &mut self,
-        transport: Transport,
+        transport: GossipTransport,
         from: SocketAddr,
         datagram: &[u8],
         now: Instant,
@@ -71,6 +71,8 @@ impl Membership {
                 }
                 result
             }
+            // The reply challenges a new sender to prove that its datagrams are not replays, or
+            // answers such a challenge.
             UnsealOutcome::SendBack(reply) => {
                 self.datagrams.queue_sealed(transport, from, reply);
                 Ok(())
@@ -86,7 +88,8 @@ impl Membership {
         plaintext: &[u8],
         now: Instant,
     ) -> Result<(), DropReason> {
-        // At the member limit, foca must not see newcomers, since it would add them.
+        // At the member limit, dead members are evicted to make room. If that makes none, foca must
+        // not see newcomers, since it would add them.
         let handled = match plaintext.split_first() {
             Some((&SWIM_PROTOCOL_BYTE, message)) if self.evict_dead_and_check_full(now) => {
                 let message = self.without_newcomers(message)?;
@@ -109,6 +112,7 @@ impl Membership {
         let header: Header<SwimIdentity> = PostcardCodec.decode_header(&mut after_header).ok()?;
         let advertised_address = foca::Identity::addr(&header.src);
         let fallback = &mut self.datagrams.fallback;
+        // The transport on which responses arrive shows whether UDP works.
         fallback.record_message(advertised_address, &header.message, now);
         // If this node lacks the family of the address that the sender advertises, it contacts the
         // sender at `from` instead.
@@ -161,14 +165,14 @@ impl Membership {
             Comparison::Summary { sums, is_response } => {
                 let known = self.all_members();
                 let list_bytes_max = MESSAGE_BYTES_MAX - LIST_OVERHEAD_BYTES;
-                let differing =
+                let lists_to_send =
                     compare::differing_member_lists(&sums, &known, list_bytes_max, &mut self.rng)?;
-                let needs_summary = !is_response && !differing.is_empty();
+                let needs_summary = !is_response && !lists_to_send.is_empty();
                 let our_summary = needs_summary.then(|| {
                     let is_response = true;
                     compare::summary(&known, is_response)
                 });
-                for response in differing.into_iter().chain(our_summary) {
+                for response in lists_to_send.into_iter().chain(our_summary) {
                     self.send_comparison(from, &response);
                 }
             }

@@ -1,6 +1,6 @@
-//! A call to a home, or a request to open a session with a peer, that awaits its response. A *call*
-//! is a request such as `Register` or `ReportPiece`. A *session* is the stream on which two members
-//! tell each other which pieces they have.
+//! A request that is still open, which means that it awaits its response. It is either a *call* to
+//! a home, such as `Register` or `ReportPiece`, or asks a peer for a *session*, the stream on which
+//! two members tell each other which pieces they have.
 
 use std::time::Instant;
 
@@ -36,7 +36,7 @@ pub(super) enum RequestKind {
     /// ended. The reply only shows that the home responds.
     UnawaitedCall,
     /// A call that another part of the agent makes through the `Tracker` trait, and not for a pull.
-    /// The code that drives the `Node` sends it. The `Node` only waits for the reply, and outputs
-    /// that or the call's failure (`Node::track_call_outside_pull`).
+    /// The code that drives the `Node` sends the call. The `Node` only tracks it, and later outputs
+    /// its reply or its failure (`Node::track_call_outside_pull`).
     CallOutsidePull,
 }

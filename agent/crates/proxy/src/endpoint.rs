@@ -22,9 +22,10 @@ pub struct EndpointSettings {
     /// Whether the operator has set `url`, as opposed to leaving the default.
     ///
     /// An endpoint with its default URL yields to the registry mirror (`identify::mirror`), which
-    /// forwards any path. If the request is meant for a registry, a path such as `/hf/a` then goes
-    /// to that registry, and not to `url`. The registry is named by the request's `ns` parameter,
-    /// by the agent's port on which the request arrives, or by `registry_mirror.remote`.
+    /// forwards any path. If a registry is named explicitly, a path such as `/hf/a` goes to that
+    /// registry, and not to `url`. The request's `ns` parameter can name one, and so can the
+    /// agent's port on which the request arrives, or a `registry_mirror.remote` that the operator
+    /// has set.
     pub is_url_configured: bool,
 }
 

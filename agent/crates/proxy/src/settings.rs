@@ -39,8 +39,8 @@ pub struct ProxySettings {
     pub(crate) endpoints: Vec<(EndpointKind, EndpointSettings)>,
     /// The S3 stores whose objects are shared.
     pub s3: S3Stores,
-    /// Rules for proxied GETs. Without rules, the swarm may serve every blob that is requested by
-    /// digest.
+    /// The rules that decide by URL whether the swarm may serve a request, and that may change its
+    /// scheme or host. Without rules, the swarm may serve every blob that is requested by digest.
     pub rules: Vec<RuleConfig>,
     /// The hosts for TLS interception, and its certificate.
     pub hijack: Option<HijackSettings>,
@@ -51,8 +51,9 @@ pub struct ProxySettings {
     /// The upstreams that the agent mirrors on a port of their own (`registry_mirror.listeners`).
     /// They may be plain file servers, so they are not trusted as registries.
     pub mirror_port_upstreams: Vec<HostPattern>,
-    /// The outage policy. Under `deny`, the agent need not recognise clients in an outage, so they
-    /// fetch their tokens from the registry's own token service, and not through the agent.
+    /// Who may get stale responses in an outage. To recognise its clients then, the agent normally
+    /// has them fetch their tokens through it. `deny` allows no stale responses, so clients use the
+    /// registry's own token service.
     pub when_registry_down: PerRegistry<WhenRegistryDown>,
     /// How long after the upstream has last accepted a client's credentials that client may still
     /// get stale responses. This is the setting `login_ttl`. With `None`, there is no limit for the
@@ -70,7 +71,8 @@ pub struct ProxySettings {
     /// The key that seals a client's credentials into a blob's URL, for clients such as ollama that
     /// request the blob's ranges without credentials (`identify::sealed_urls`).
     pub sealed_url_key: [u8; 32],
-    /// Shares the registry's grants for manifests among nodes. `None` if `manifest_ttl` is zero.
+    /// Shares the registry's grants for manifests among nodes. `None` if the setting
+    /// `manifest_ttl`, the lifetime of such a shared grant, is zero.
     pub grant_sharing: Option<GrantSharing>,
     /// The admin address, where clients can follow a file's progress.
     pub admin_address: Option<SocketAddr>,
@@ -234,6 +236,8 @@ pub fn proxy(config: &Config) -> anyhow::Result<ProxySettings> {
                 .collect(),
         },
         endpoints: endpoint_list::enabled_endpoints(config),
+        // `default` is the store for clients that use the agent as their S3 endpoint. `hosts` are
+        // the stores for clients that use it as their proxy.
         s3: S3Stores {
             default: config
                 .endpoints
@@ -321,9 +325,9 @@ mod tests {
         )
         .unwrap();
         let ttl = |requested_host| {
-            let [requested, cache] =
+            let [requested, contacted] =
                 [requested_host, "cache.example.org:5000"].map(|it| Server::https(it).unwrap());
-            tag_ttls(&config).for_registry(&requested, &cache)
+            tag_ttls(&config).for_registry(&requested, &contacted)
         };
         assert_eq!(ttl("registry-1.docker.io"), Duration::from_secs(3600));
         assert_eq!(ttl("cache.example.org:5000"), Duration::ZERO);
@@ -411,8 +415,9 @@ mod tests {
     /// Returns the rules that are imported from the configuration of dfdaemon, the proxy of
     /// Dragonfly v1, another peer-to-peer distributor.
     fn rules_of(dfdaemon_yaml: &str) -> Rules {
-        let skips_checks_of_this_host = false;
-        let imported = dfdaemon::import("d.yml", dfdaemon_yaml, skips_checks_of_this_host).unwrap();
+        let skips_file_and_address_checks = false;
+        let imported =
+            dfdaemon::import("d.yml", dfdaemon_yaml, skips_file_and_address_checks).unwrap();
         Rules::new(&proxy(&parse(&imported.yaml).unwrap()).unwrap().rules)
     }
 
@@ -472,7 +477,8 @@ mod tests {
             "registry_mirror: {remote: 'http://10.0.0.1:5000'}",
         ] {
             let rules = rules_of(text);
-            // The import adds a `direct` rule for all URLs, which counts as the operator's choice.
+            // The import adds a `direct` rule for all URLs. So the swarm is excluded explicitly,
+            // and not merely for lack of a matching rule.
             let expected = RuleDecision {
                 operator_excludes_swarm: true,
                 ..RuleDecision::UNMATCHED

@@ -119,8 +119,8 @@ impl CheckedPieces {
     }
 }
 
-/// The pieces that were verified when a blob's files were last open. This avoids verifying them
-/// again for each successive client.
+/// Keeps a blob's checks while its files are closed, so that its pieces are not hashed again for
+/// each successive client.
 #[derive(Debug, Default)]
 pub(super) struct CheckMemo(Mutex<Option<CheckedPieces>>);
 

@@ -35,9 +35,10 @@ pub struct StoreSettings {
     pub max_size: DiskSpace,
     /// The space to leave free on the file system.
     pub min_free: DiskSpace,
-    /// The base size of the *relay allowance*: bytes that may be stored regardless of `min_free`,
-    /// so that the node can pass blobs on to its peers during a rollout. `evict` may raise or lower
-    /// the allowance, depending on the free space. 0 disables it.
+    /// The base size of the *relay allowance*: the total bytes of blobs that may be stored
+    /// regardless of `min_free`, so that the node can pass blobs on to its peers during a rollout.
+    /// `evict` raises the allowance if much space is free, and lowers it if it would make the
+    /// kubelet evict pods. 0 disables it.
     pub relay_allowance_bytes: u64,
     /// How long an unused blob stays in the cache.
     pub idle_timeout: Duration,
@@ -45,14 +46,15 @@ pub struct StoreSettings {
     pub verify_before_stream: bool,
     /// The size of the `PieceCache`, which has recently received pieces in memory.
     pub piece_cache_bytes: u64,
-    /// The size of the *write buffer*, in which the pieces of new blobs wait in memory before they
-    /// are written to disk.
+    /// The limit on all write buffers together. A new blob's *write buffer* is the memory in which
+    /// its pieces wait before they are written to disk.
     pub write_buffer_bytes: u64,
-    /// A blob below this size does not use the write buffer. It is not offloaded, and it is stored
-    /// even if enough other nodes have it. See the module `writeback`.
+    /// A blob below this size gets no write buffer. It is not offloaded, and it is stored even if
+    /// enough other nodes have it. See the module `writeback`.
     pub buffered_blob_bytes_min: u64,
-    /// How long the store must have received no piece before it writes new blobs to disk. With
-    /// zero, it writes them at once, even if the runtime stores them too.
+    /// How long the store must have received no piece before it writes new blobs to disk. If pieces
+    /// keep arriving, a blob waits for a few times this delay after its own last piece. With zero,
+    /// blobs are written at once, even if the runtime stores them too.
     pub write_delay: Duration,
 }
 
@@ -76,7 +78,7 @@ impl StoreSettings {
 /// The cache of one agent.
 pub struct Store {
     pub(crate) context: Arc<StoreContext>,
-    /// The *index*: all blobs, complete or partial.
+    /// The table of all blobs, complete or partial.
     pub(crate) index: Mutex<BTreeMap<TaskId, Arc<Blob>>>,
     /// The blobs that were opened for writing and may still be in use. Lock this set after the
     /// index.
@@ -123,7 +125,7 @@ pub(crate) struct StoreContext {
     pub(crate) buffers: Arc<BufferPool>,
     /// Limits the concurrent disk reads on blocking threads.
     pub(crate) blocking_read_permits: tokio::sync::Semaphore,
-    /// The bytes in the write buffer.
+    /// The bytes in all write buffers.
     pub(crate) write_buffer_usage: BufferUsage,
     /// Detects a slow or hanging disk.
     pub(crate) disk_latency: DiskLatency,
@@ -138,7 +140,7 @@ pub(crate) struct StoreContext {
     /// open.
     pub(crate) open_runtime_file_count: AtomicUsize,
     /// Reserved disk space that blobs have given back to the file system while their pieces are in
-    /// the write buffer. The blobs will need that space again when they are written, so the store
+    /// write buffers. The blobs will need that space again when they are written, so the store
     /// does not count it as free.
     pub(crate) released_reservation_bytes: AtomicU64,
     /// The disk space of deleted files that are still open.
@@ -153,10 +155,10 @@ pub(crate) struct StoreContext {
     /// The work that [`Store::close`] waits for: jobs on blocking threads, and the `writeback`
     /// jobs.
     pub(crate) jobs: TaskTracker,
-    /// Whether the store is being closed. Long jobs then end after their current piece.
+    /// Whether [`Store::close`] has been called. Long jobs then end after their current piece.
     pub(crate) stopping: AtomicBool,
-    /// When [`Store::close`] was first called. A few seconds later, `writeback` starts no more
-    /// syncs.
+    /// When [`Store::close`] was first called. From a few seconds later, `writeback` writes blobs
+    /// without syncing them, and leaves them to be hashed again at the next start.
     pub(crate) closing_since: OnceLock<Instant>,
     /// The *disk lock*, which is held to create, move or remove files. Lock it before the index if
     /// both are needed.

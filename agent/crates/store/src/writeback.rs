@@ -162,10 +162,9 @@ impl WritebackJob {
                 let gone = progress.wait_for(|progress| progress.status == BlobStatus::Gone);
                 drop(timeout(POLL_INTERVAL, gone).await);
             }
-            // A read does not verify a piece again if it has been verified recently. Such a
-            // verification normally expires only when the files are closed and reopened. This job
-            // keeps the runtime's file open for a long time, so it has to expire the old
-            // verifications itself.
+            // A read does not hash a piece that has recently passed a check against its digest (see
+            // `checks`). Checks normally expire only when the files are closed and reopened. This
+            // job keeps the runtime's file open for a long time, so it has to expire them itself.
             if self.offloaded_at.is_some() {
                 self.files.expire_old_verifications();
             }
@@ -229,7 +228,8 @@ impl WritebackJob {
             let since_last_piece = clock::since(state.last_piece_stored_at);
             (state.status(), state.area, idle_time, since_last_piece)
         });
-        let needs_no_write = area == CacheArea::Blobs || blob.is_in_held_file();
+        let is_published = area == CacheArea::Blobs;
+        let needs_no_write = is_published || blob.is_in_held_file();
         if matches!(status, BlobStatus::Poisoned | BlobStatus::Gone) || needs_no_write {
             return WritebackStep::End;
         }
@@ -523,8 +523,8 @@ impl Store {
     }
 
     /// Like [`Self::require_every_blob_cached`] for one blob, which the caller needs in the cache.
-    /// Such blobs may together use only half of the memory for write buffers, because they cannot
-    /// be dropped to make room.
+    /// This does not pin the blob. Such blobs may together use only half of the memory for write
+    /// buffers, because they cannot be dropped to make room.
     pub fn require_cached(&self, task: &TaskId) {
         if let Some(blob) = lock(&self.index).get(task) {
             // If every blob must be cached anyway, the flag would only limit this blob to half of
@@ -536,8 +536,9 @@ impl Store {
     }
 
     /// While the disk is too slow for the writes, returns the limit on the bytes in all write
-    /// buffers together. The blobs in use need not wait for the disk as long as they all fit within
-    /// that limit. Returns `None` if the disk keeps up, or after `require_every_blob_cached`.
+    /// buffers together. Callers can avoid waiting for the disk by using only as many blobs at a
+    /// time as fit within that limit. Returns `None` if the disk keeps up, or after
+    /// `require_every_blob_cached`.
     #[must_use]
     pub fn buffer_limit_if_disk_is_behind(&self) -> Option<u64> {
         let is_limited_by_disk = !self.context.requires_every_blob_cached()
@@ -563,9 +564,12 @@ impl Store {
                 // A blob with a digest is dropped only if most of it is buffered. Otherwise the
                 // cache could lose a large layer that is mostly on disk, and gain only the memory
                 // of a few pieces.
-                let buffered_count_to_exceed = match blob.task().content() {
-                    Some(_) => blob.geometry().pieces() / 2,
-                    None => 0,
+                let has_content_digest = blob.task().content().is_some();
+                let piece_count = blob.geometry().pieces();
+                let buffered_count_to_exceed = if has_content_digest {
+                    piece_count / 2
+                } else {
+                    0
                 };
                 !in_use(blob)
                     && !pinned.contains(blob.task())

@@ -17,7 +17,7 @@ use super::{StatusArgs, StatusView, cross_zone_line, describe_savings};
 use crate::admin::pull_summary::percent;
 use crate::admin::{DownUpstreamView, NodeCondition, NodeView};
 use crate::cli::images;
-use crate::cli::query::parse;
+use crate::cli::query::parse as parse_response;
 use crate::cli::words::{json_name, table};
 use crate::rollout::problems::PodProblem;
 
@@ -25,8 +25,8 @@ use crate::rollout::problems::PodProblem;
 const SILENT_NODE_PROBLEM: &str =
     "no answer. If the agent runs, `darter status` on that node names the cause";
 
-/// How long the status waits for the list of images. The agent has the same timeout for each
-/// node's `NodeReport`.
+/// How long the status waits for the list of images. Meanwhile the agent collects the nodes'
+/// reports with the same timeout, so the list delays the status no more than a silent node does.
 const IMAGES_TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// The most nodes that the table has without `--verbose`. Nodes with problems come first.
@@ -43,7 +43,7 @@ pub(super) async fn view(args: &StatusArgs, pods: &PodProblems) -> anyhow::Resul
         OptionFuture::from(lists_images.then(|| image_summary(agent)))
     );
     let mut json = json?;
-    let mut nodes: Vec<NodeView> = parse(&json)?;
+    let mut nodes: Vec<NodeView> = parse_response(&json)?;
     if !pods.by_node.is_empty() {
         add_pod_problems(&mut nodes, &pods.by_node);
         json = serde_json::to_value(&nodes)?;
@@ -94,7 +94,7 @@ async fn image_summary(agent: &AdminArgs) -> Option<String> {
             "`darter images` says which images a new node would start in a registry outage.";
         return Some(advice.to_owned());
     };
-    let listing: ImageListing = parse(&listing.ok()?).ok()?;
+    let listing: ImageListing = parse_response(&listing.ok()?).ok()?;
     images::available_offline_summary(&listing.images)
 }
 
@@ -152,8 +152,8 @@ fn overview(nodes: &[NodeView], is_verbose: bool) -> String {
         "{}",
         describe_savings(from_peers, from_upstreams, bypassed)
     );
-    let cross_zone_bytes = nodes.iter().filter_map(|node| node.cross_zone_bytes);
-    if let Some(line) = cross_zone_line(cross_zone_bytes.fold(0, u64::saturating_add)) {
+    let bytes_from_other_zones = nodes.iter().filter_map(|node| node.cross_zone_bytes);
+    if let Some(line) = cross_zone_line(bytes_from_other_zones.fold(0, u64::saturating_add)) {
         // The sum lacks the bytes of nodes that are silent or run an earlier release.
         let is_sum_complete = nodes.iter().all(|node| node.cross_zone_bytes.is_some());
         let prefix = if is_sum_complete { "" } else { "At least " };

@@ -21,8 +21,9 @@ const HOSTS_MAX: usize = 128;
 const SIGN_IN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The *open* challenges, by the host of their registry. A challenge opens when the agent, as a
-/// mirror, relays it. It stays open until it is forgotten, for example because a client's request
-/// has succeeded. Clients are not told apart, so each registry has at most one open challenge.
+/// mirror, relays it. It stays open until it is forgotten, for example because any later request
+/// for that registry has succeeded. Clients are not told apart, so each registry has at most one
+/// open challenge.
 #[derive(Debug, Default)]
 pub struct MirrorChallenges(Mutex<BTreeMap<String, OpenChallenge>>);
 

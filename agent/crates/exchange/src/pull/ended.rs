@@ -16,8 +16,8 @@ use super::pulls::{PullContext, Pulls};
 /// Logs and traces the end of a pull, and adds it to the history of recent pulls. `snapshot` is the
 /// pull's final state, with the map of pieces that the status page shows.
 ///
-/// A file in parts or segments has one pull for each of them. It is still reported only once, and
-/// without a snapshot.
+/// A file in parts or segments has one pull for each of them, but those pulls do not call this. The
+/// code that reads the file calls it once for the whole download, without a snapshot.
 pub(super) fn report(
     pulls: &Pulls,
     task: &TaskId,
@@ -39,6 +39,7 @@ pub(super) fn report(
     let is_alone = gossip
         .as_ref()
         .is_none_or(|gossip| gossip.current_roster().other_members.is_empty());
+    // `upstream_reason` explains why the pull has used the upstream instead of peers.
     if is_alone && summary.from_upstream > 0 && summary.upstream_reason.is_none() {
         summary.upstream_reason = Some("no other member is known".to_owned());
     }
@@ -93,9 +94,9 @@ impl Pulls {
             task: snapshot.task,
             short_name: snapshot.short_name,
             name: snapshot.name,
-            // For a file in parts, `snapshot.ms` is the elapsed time of only the current part.
-            // `snapshot.waits` has the time that all its parts have spent waiting, which may be
-            // longer.
+            // `snapshot.ms` is the pull's elapsed time, which for a file in parts covers only the
+            // current part. `snapshot.waits` has the waiting times of all its parts, by cause, and
+            // their total may be longer.
             duration_ms: snapshot.ms.max(snapshot.waits.total_ms()),
             from_peers: snapshot.from_peers,
             from_upstream: snapshot.from_upstream,

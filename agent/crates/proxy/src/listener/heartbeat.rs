@@ -41,9 +41,9 @@ const BEAT_BYTES: usize = 8;
 /// The interim response that serves as a heartbeat.
 const INTERIM_RESPONSE: &[u8] = b"HTTP/1.1 102 Processing\r\n\r\n";
 
-/// Returns whether a request gets heartbeats. Only the CRT's client gets them, and not through a
-/// *gateway* (a proxy between it and the agent), which may mistake an interim response for the
-/// final one.
+/// Returns whether a request gets heartbeats. Only the CRT's client gets them, only over HTTP/1.1,
+/// and not through a *gateway* (a proxy between it and the agent), which may mistake an interim
+/// response for the final one.
 pub(super) fn is_needed<B>(request: &Request<B>) -> bool {
     request.method() == Method::GET && needs_heartbeats(request.version(), request.headers())
 }

@@ -2,7 +2,7 @@
 //! a response that streams the blob to a client.
 
 use std::collections::BTreeMap;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use darter_swarm::task::ReaderId;
 use darter_swarm::times;
@@ -12,6 +12,15 @@ use tokio::task::AbortHandle;
 
 use crate::pull::clients::PullClient;
 use crate::pull::error::PullError;
+
+/// How long a pull goes on with neither a reader nor a prefetch.
+const IDLE_TIMEOUT: Duration = times::TIMEOUT;
+
+/// The shorter idle timeout of a pull whose prefetch was cancelled.
+const IDLE_TIMEOUT_AFTER_CANCEL: Duration = times::BACKOFF;
+
+/// How long a run may receive no bytes before the upstream seems to have stalled.
+const NEXT_BYTE_OVERDUE_AFTER: Duration = times::GONE;
 
 /// The readers of a pull.
 pub(super) struct PullReaders {
@@ -46,7 +55,7 @@ impl PullReaders {
 
     /// Returns the time at which the pull ends unless a client joins.
     pub(super) fn idle_deadline(&self) -> Option<Instant> {
-        self.idle_since.map(|since| since + times::TIMEOUT)
+        self.idle_since.map(|since| since + IDLE_TIMEOUT)
     }
 
     /// Sets `positions` and `prefetching`, and returns the previous positions.
@@ -63,8 +72,8 @@ impl PullReaders {
             self.idle_since = None;
         } else if is_prefetch_cancelled {
             // The client may be about to request the blob, so the pull does not end at once. The
-            // idle time is backdated so that only `times::BACKOFF` of it is left.
-            let backdated = now.checked_sub(times::TIMEOUT - times::BACKOFF);
+            // idle time is backdated so that only `IDLE_TIMEOUT_AFTER_CANCEL` of it is left.
+            let backdated = now.checked_sub(IDLE_TIMEOUT - IDLE_TIMEOUT_AFTER_CANCEL);
             self.idle_since.get_or_insert(backdated.unwrap_or(now));
         } else {
             self.idle_since.get_or_insert(now);
@@ -86,29 +95,30 @@ pub(super) struct OpenRun {
     pub(super) started_at: Instant,
     /// The time at which bytes last arrived.
     pub(super) received_at: Option<Instant>,
-    /// Whether a second request for the same range has been sent, to find out whether the first one
-    /// hangs. That happens if the first request gets no response while the pull has neighbours.
-    /// The first request stays open meanwhile.
+    /// Whether the request has been repeated as a probe. That happens if it gets no response while
+    /// the pull has neighbours. It stays open meanwhile. A quick response to the probe shows that
+    /// the request hangs, so it is then aborted and sent anew.
     pub(super) is_request_repeated: bool,
 }
 
 impl OpenRun {
     /// Returns whether no bytes have arrived for so long that the upstream seems to have stalled.
     pub(super) fn is_next_byte_overdue(&self, now: Instant) -> bool {
-        now >= self.received_at.unwrap_or(self.started_at) + times::GONE
+        now >= self.received_at.unwrap_or(self.started_at) + NEXT_BYTE_OVERDUE_AFTER
     }
 }
 
 /// The progress of a pull.
 pub(super) struct PullStatus {
     /// The name of the repository that the pull was started for: first without its registry's host,
-    /// then with it. `None` until a client joins.
+    /// then with it. For a pull that has started without a client, it is `None` until one joins.
     pub(super) short_and_full_repository: Option<[String; 2]>,
     /// An error that ends the pull at once.
     pub(super) fatal_error: Option<PullError>,
     pub(super) started_at: Instant,
-    /// The number of this blob's pieces that the store had dropped as corrupt before the pull.
-    /// `PullIo::poll_outcome` sets it when it first runs.
+    /// The number of this blob's pieces that the store had *lost* (dropped as corrupt) before the
+    /// pull. Unlike later losses, these cannot fail the pull. `PullIo::poll_outcome` sets the
+    /// number when it first runs.
     pub(super) lost_pieces_at_start: Option<u64>,
     /// The reason to report if the pull gives up: the upstream's last error, if there has been one.
     pub(super) last_error: String,
