@@ -75,14 +75,14 @@ pub(crate) struct PreheatClient {
     /// Whether this client has got stale responses, which the agent builds from stored content
     /// while the upstream is down or rate-limited.
     pub(crate) stale_responses: Arc<StaleResponseFlags>,
-    /// The most bytes to download, or `u64::MAX` for no limit. A download of known length that
-    /// would exceed this is refused before it starts.
+    /// The room in the cache for this client's downloads, or `u64::MAX` for no limit. A download of
+    /// known length that would exceed this is refused before it starts.
     pub(crate) download_bytes_max: u64,
     /// The tasks that are known to be cached. Their request is still sent, so that the upstream
     /// authorizes it, but the body is not read.
     pub(crate) cached_tasks: BTreeSet<TaskId>,
-    /// Whether the downloads are meant to fill this node's cache. They then wait for a slow disk,
-    /// and do not become stream-only.
+    /// Whether the downloads wait for a slow disk instead of becoming stream-only. It is set if
+    /// their purpose is to fill this node's cache.
     pub(crate) waits_for_slow_disk: bool,
 }
 
@@ -228,8 +228,9 @@ impl PreheatClient {
         listed_length: Option<u64>,
     ) -> Result<FileBody, FetchError> {
         let reply = self.get_file(url, self.headers.clone()).await?;
+        let is_length_listed = listed_length.is_some();
         match reply.response.status() {
-            StatusCode::OK => Ok(FileBody::new(url, reply, listed_length.is_some())),
+            StatusCode::OK => Ok(FileBody::new(url, reply, is_length_listed)),
             _ => Err(status_error(url, reply.response).await),
         }
     }
@@ -245,7 +246,8 @@ impl PreheatClient {
         progress: &PreheatProgress,
     ) -> Result<Option<(TaskId, u64)>, FetchError> {
         let reply = self.get(url, self.headers.clone()).await?;
-        let mut body = FileBody::new(url, reply, listed_length.is_some());
+        let is_length_listed = listed_length.is_some();
+        let mut body = FileBody::new(url, reply, is_length_listed);
         let response_length = body.length;
         let bypass_error = |reason| FetchError::Bypassed {
             path: redact(url),
@@ -272,7 +274,8 @@ impl PreheatClient {
             progress.received_bytes.fetch_add(length, Ordering::Relaxed);
             return Ok(Some((task, length)));
         }
-        while body.next_chunk(&progress.received_bytes).await?.is_some() {}
+        let byte_counter = &progress.received_bytes;
+        while body.next_chunk(byte_counter).await?.is_some() {}
         Ok(task.zip(response_length))
     }
 
@@ -306,8 +309,9 @@ impl PreheatClient {
         let response = self.get_file(url, headers).await?.response;
         let status = response.status();
         let total_length = content_range(response.headers()).map(|(_, total_length)| total_length);
-        // A gateway may answer an unauthorized client with its sign-in page and status 200. So the
-        // response must have the listed length, or at least not be HTML.
+        // A gateway in front of the upstream may answer an unauthorized client with its sign-in
+        // page and status 200. So the response must have the listed length, or at least not be
+        // HTML.
         let is_file = match total_length
             .or(response.size_hint().exact())
             .zip(listed_length)
@@ -343,6 +347,7 @@ impl PreheatClient {
                     None => return Ok(reply),
                 },
                 // If the proxy returns the redirect as a `Failure`, `get` turns it into this error.
+                // Such a redirect can still be followed here.
                 Err(FetchError::UnusableRedirect { next, .. }) => next,
                 Err(error) => return Err(error),
             };
@@ -356,8 +361,8 @@ impl PreheatClient {
             if Server::from_url(&next) != Server::from_url(&url) {
                 strip_credentials(&mut headers);
                 // The upstream has chosen the next server, and not the user, so that server must
-                // not be shown the node's client certificate. The proxy takes a request with a
-                // `Via` header for one from a gateway, and presents no certificate for it.
+                // not be shown the node's client certificate. The proxy presents none for a request
+                // with a `Via` header, which it takes to come from a reverse proxy.
                 headers.insert(VIA, HeaderValue::from_static("1.1 darter"));
             }
             url = next;

@@ -87,7 +87,7 @@ impl Rejoin {
 }
 
 #[cfg(test)]
-// A simulation needs a starting instant. Its own clock takes over from there.
+// The test reads the clock only for its first instant, and advances the time itself.
 #[allow(clippy::disallowed_methods)]
 mod tests {
     use super::*;

@@ -136,6 +136,7 @@ impl Node {
         if self.pull_index(&start.task).is_some() {
             return;
         }
+        // An idle node's periodic ticks (pulses) are too rare for a pull.
         self.resume_frequent_pulses(now);
         let is_isolated = !start.avoids_peers && self.reachability.isolation.is_isolated(now);
         let homes = if start.avoids_peers {
@@ -156,7 +157,8 @@ impl Node {
         if let Some(length) = start.parent_file_length {
             downloader.set_whole_file_length(length);
         }
-        downloader.set_has_several_zones(self.home().has_several_zones());
+        let own_home_state = self.home();
+        downloader.set_has_several_zones(own_home_state.has_several_zones());
         downloader.set_wanted_pieces(start.wanted_pieces, now);
         self.pulls.push(ActivePull {
             pull: Pull::new(downloader, start.avoids_peers),
@@ -265,6 +267,7 @@ impl Node {
                 task,
                 lease: None,
                 pieces,
+                // There is no lease to release.
                 release: false,
                 // `Added` is an optional field of a message. It stays unset, so the home does not
                 // pause the upstream.
@@ -497,9 +500,13 @@ impl Node {
                 active.pull.handle_session_declined(peer, now)
             }
             Action::OpenSession { peer } => {
-                let offer = Box::new(active.pull.session_offer());
+                let opening_message = Box::new(active.pull.session_offer());
                 let request_number = self.open_request(peer, RequestKind::Session(task), now);
-                self.send(peer, task, NodeMessage::OfferSession(request_number, offer));
+                self.send(
+                    peer,
+                    task,
+                    NodeMessage::OfferSession(request_number, opening_message),
+                );
             }
             Action::RequestTurn { peer } => {
                 // An uploader first serves the peer that has the fewest pieces. A node that imports

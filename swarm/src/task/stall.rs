@@ -16,8 +16,9 @@ pub(super) struct StalledPieces {
     /// The average time from a request to a peer until its delivery, if known. A batch is timed as
     /// a whole, as if it were one piece.
     piece_time: Option<Duration>,
-    /// When the pull last had to wait because another pull of this node was using a peer or a
-    /// *download slot*, a place among the node's concurrent downloads.
+    /// When the pull last had to wait behind another pull of this node: for a peer that was
+    /// delivering to that pull, or for a *download slot*, a place among the node's concurrent
+    /// downloads.
     pub(super) waited_for_other_pulls_at: Option<Instant>,
     /// When a batch last waited for this node's disk. For a short while afterwards,
     /// `upstream_trial` does not count the peers as slow.
@@ -40,8 +41,9 @@ impl StalledPieces {
         );
     }
 
-    /// The longest that a reader waits for an offered piece. It grows with the transfer time of a
-    /// piece, because members on slow links would blame each other under a fixed timeout.
+    /// How long a reader waits for an offered piece before the piece is overdue, and the peers that
+    /// withhold it are blamed. It grows with the transfer time of a piece, because members on slow
+    /// links would blame each other under a fixed timeout.
     pub(super) fn timeout(&self, tuning: &Tuning) -> Duration {
         // A sender may serve `PIECES_SERVED_AHEAD_MAX` other pieces first. However fast the link, a
         // holder is not blamed for withholding a piece before `withhold_timeout_min`. Until a piece

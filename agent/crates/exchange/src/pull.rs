@@ -4,7 +4,8 @@
 //! A blob can be shared in three forms: whole, in parts, or through its excerpt.
 //!
 //! [`Pulls`], in the module `pulls`, has three main kinds of state: the clients' recent `reads`,
-//! the `running` pulls, and what is known of wrong bytes (`integrity`).
+//! the `running` pulls, and what is known of wrong bytes (`integrity`). Members tell each other of
+//! wrong bytes in *damage notices*, so that no client resumes a download that has them.
 //!
 //! **A read**, which serves one request of a client, takes three steps:
 //!
@@ -14,6 +15,8 @@
 //!    where `plan::continuation` says: in another form, at the `successor` after a hot restart, or
 //!    `uncached` from the upstream. When the supplier changes, `remainder` checks that the rest
 //!    belongs to the same content as the bytes that the client already has.
+//!    An [`UpstreamTakeover`] switches a read to the upstream before its request's signature
+//!    expires.
 //! 3. `open` finds one task in the cache or joins its pull, and `pull_reader` streams it.
 //!
 //! `read` has the entry points, and adds the checks that span a whole range. `withhold` holds back
@@ -24,7 +27,8 @@
 //!
 //! **A pull** is found or started by `running`:
 //!
-//! - [`task`] has the pull's streams and tokio tasks. The node's loop makes the decisions.
+//! - [`task`] has the pull's input and output: its streams and background jobs. The node's loop
+//!   makes the decisions.
 //! - `peer_jobs` fetches from peers, and `run` from the upstream. `scattered` fetches many ranges
 //!   with one request, and `range_limits` remembers how many ranges an upstream accepts in one.
 //!   `arriving` streams the upstream's bytes to readers before their piece is stored.
@@ -42,7 +46,8 @@
 //! **The cache:**
 //!
 //! - `by_digest` finds and removes tasks by their digest, with the help of `split_tasks`, the list
-//!   of the blobs that were read in parts or through an excerpt.
+//!   of the blobs that were read in parts or through an excerpt. It also finds a blob's
+//!   *per-upstream copies*, each of which is shared only among the clients of one upstream.
 //! - `in_memory` caches small blobs that the proxy has downloaded into memory, without a pull.
 //! - `held_files` serves blobs to peers from the files of held folders.
 //! - `redundant` decides which layers this node need not store.

@@ -24,13 +24,13 @@ const FILE: SavedFile = SavedFile {
     version: 1,
 };
 
-/// An image name and its target.
+/// An image name and its target, with the time that the agent has determined for them.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct ImageRecord {
     pub(crate) name: ImageName,
     /// When the name got its target.
     pub(crate) named_at: SystemTime,
-    /// The target.
+    /// The target, which is the root of the image's tree of manifests and blobs.
     pub(crate) root: ContentDescriptor,
 }
 
@@ -152,7 +152,7 @@ mod tests {
         for (event, target, record_times, expected_named_at) in [
             ("label", 9, [10, 50], 10),
             ("import of another image, and label", 29, [10, 50], 29),
-            // The record's times lie before the arrival of the manifest.
+            // The record has the build's fixed date, which lies before the manifest's arrival.
             ("build with a fixed date", 29, [1, 1], 1),
         ] {
             let directory = tempfile::tempdir().unwrap();

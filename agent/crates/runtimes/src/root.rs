@@ -23,7 +23,8 @@ pub(super) struct FsRoot {
     /// The directory at which this process sees the host's `/`.
     root_directory: PathBuf,
     /// Lets changes be planned without touching the disk. For a path in this map, `read` returns
-    /// the map's value instead of the file on disk. `None` stands for a missing file.
+    /// the map's value instead of the file on disk. `None` stands for a missing file or directory,
+    /// and hides that path and all below it from the other methods too.
     overlay: BTreeMap<PathBuf, Option<String>>,
 }
 

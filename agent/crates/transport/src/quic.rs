@@ -81,8 +81,8 @@ const UDP_PAYLOAD_BYTES_MAX: u16 = 1452;
 /// lost. See `MAX_TRANSMIT_SEGMENTS` in
 /// <https://github.com/quinn-rs/quinn/blob/eaec0db4bcb6/quinn/src/connection.rs>
 const GSO_PAYLOAD_BYTES_MAX: u16 = 6550;
-/// The number of packets per acknowledgement that the peer is asked to use. The default of two
-/// costs CPU time at both ends, with no benefit on a path without long queues.
+/// The number of packets that the peer may leave unacknowledged before it must acknowledge at once.
+/// The default of one costs CPU time at both ends, with no benefit on a path without long queues.
 const ACK_THRESHOLD: u32 = 10;
 /// The longest delay of an acknowledgement that [`ACK_THRESHOLD`] does not trigger. Most traffic is
 /// single small messages, and the delay lets their acknowledgements travel in a later packet that

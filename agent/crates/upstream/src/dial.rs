@@ -2,13 +2,12 @@
 //!
 //! The dialler resolves a name once, checks each address with [`filter`] and connects to the
 //! checked address. A DNS rebinding attack therefore cannot change the address between the check
-//! and the connection. Every redirect is checked again. An outbound HTTP proxy (see [`egress`])
-//! resolves names itself, so for a connection through a proxy only the text of the name can be
-//! checked.
+//! and the connection. Every redirect is checked again. An outbound HTTP proxy resolves names
+//! itself, so for a connection through a proxy only the text of the name can be checked.
 //!
-//! The module `proxies` selects such a proxy, and `tunnel` sends a `CONNECT` request to the proxy.
-//! `link` has the type for an open connection. The module `tls` uses `trust` to verify a server's
-//! certificate.
+//! The module [`egress`] connects to an upstream, directly or through such a proxy. `proxies`
+//! selects the proxy, and `tunnel` sends it a `CONNECT` request. `link` has the type for an open
+//! connection. The module `tls` uses `trust` to verify a server's certificate.
 //!
 //! Connections to other members do not use this module. Their addresses come from authenticated
 //! gossip, never from a request.
@@ -173,8 +172,8 @@ impl DialError {
         matches!(self, Self::AddressForbidden { .. })
     }
 
-    /// Returns the cause in the words that a client would show if it connected without the agent.
-    /// It names no setting.
+    /// Returns the cause as it is told to a client, and names no setting. If the client could have
+    /// met the same error without the agent, the words are those that it would show then.
     #[must_use]
     pub fn cause_for_client(&self) -> String {
         match self {

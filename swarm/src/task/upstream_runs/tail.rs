@@ -44,20 +44,21 @@ impl UpstreamRuns {
 
 impl Downloader {
     /// Sets whether a long run may get tail runs. Call this regularly, because the value changes as
-    /// the pull's clients come and go. For example, a request with signed headers allows no tail
-    /// runs: its response may have a checksum, which is verified only if it is read to its end.
+    /// the pull's clients come and go. For example, a request that its client has signed, as for
+    /// S3, allows no tail runs: its response may have a checksum header, which is verified only if
+    /// the response is read to its end.
     pub fn set_may_fetch_tails(&mut self, may_fetch_tails: bool) {
         self.upstream_runs.may_fetch_tails = may_fetch_tails;
     }
 
-    /// Starts as many tail runs as the node's limit on runs allows. The module `concurrency` raises
-    /// that limit only if more connections are faster.
+    /// Starts as many tail runs as the limits on runs allow, of this pull and of the node. The
+    /// module `concurrency` raises the node's limit only if more connections are faster.
     pub(super) fn start_tail_runs(&mut self, now: Instant) {
-        // Tail runs do not help if the agent's own bandwidth limit may be what slows the long run
-        // (`may_replace_slow_sources` is then false). They do not suit a pull that fetches only
-        // some pieces ahead of its readers (`window_piece_count`), or only some ranges. Nor does
-        // one start while a fetched piece has waited too long for a neighbour to download it, which
-        // shows that the uplink is slow or the neighbours are busy.
+        // Tail runs do not help if the agent's own bandwidth limit may be what slows the long run.
+        // They do not suit a pull that fetches only some pieces ahead of its readers
+        // (`window_piece_count`), or only some ranges. Nor does one start while a fetched piece has
+        // waited too long for a neighbour to download it, which shows that the uplink is slow or
+        // the neighbours are busy.
         let is_allowed = self.upstream_runs.may_fetch_tails
             && self.upstream_runs.may_replace_slow_sources
             && !self.upstream_runs.refuses_tails
@@ -119,7 +120,8 @@ impl Downloader {
                 return None;
             }
             // At least half of the uncovered pieces are left to the long run, so that it and the
-            // tail run end at about the same time.
+            // tail run end at about the same time. No tail run starts for half of the usual share
+            // or less, because the long run will soon reach those pieces.
             None => {
                 let count = usual_piece_count.min(tail_end.saturating_sub(long_position) / 2);
                 (count > usual_piece_count / 2).then_some(count)?

@@ -34,7 +34,8 @@ type Slices = Vec<(Arc<Blob>, Range<u64>)>;
 
 /// Starts an audit in the background, if one is due, after the pull of a blob or excerpt has ended.
 pub(super) fn start_if_due(pulls: &Arc<Pulls>, pulled_task: TaskId) {
-    // If `pulled_task` is no excerpt, it is itself the blob's task.
+    // If `pulled_task` is no excerpt, it is itself the blob's task. The blob of an excerpt is found
+    // only if it has been read recently.
     if let Some(blob_task) = pulls.reads.resolve_excerpt_to_blob(pulled_task) {
         drop(latest_or_start(pulls, blob_task));
     }
@@ -45,7 +46,7 @@ pub(super) fn start_if_due(pulls: &Arc<Pulls>, pulled_task: TaskId) {
 /// changed since the last audit. An audit runs in the background, so that no client can cancel it.
 pub(super) fn latest_or_start(pulls: &Arc<Pulls>, task: TaskId) -> Option<Audit> {
     // Without a digest there is nothing to compare with.
-    task.content()?;
+    let _content_digest = task.content()?;
     let stored_piece_count = |task| {
         pulls
             .context
@@ -99,6 +100,7 @@ async fn run_audit(pulls: &Pulls, task: TaskId) {
         }
         Ok(Ok(false)) => {
             // A client that has received wrong bytes may try to resume at any offset up to this.
+            // The report makes agents refuse such a request.
             let resume_offset_max = Some(wrong_bytes::resume_offset_max(
                 excerpt.geometry(),
                 pulls.sizes(),
@@ -122,6 +124,7 @@ async fn run_audit(pulls: &Pulls, task: TaskId) {
             let evidence = Evidence {
                 resume_offset_max,
                 copies: wrong_copies,
+                // No pull is involved, so the report discards this node's wrong copies too.
                 pull_will_discard_own_copy: false,
             };
             wrong_bytes::report_wrong_bytes(pulls, task, evidence).await;
@@ -158,14 +161,15 @@ fn assemble(excerpt: &Arc<Blob>, blob: Option<&Arc<Blob>>) -> Option<Slices> {
     let blob = blob.map(|blob| (blob, blob.stored_pieces()));
     let mut slices = Vec::new();
     let mut offset = 0;
-    for missing_pieces in PieceRange::gather(excerpt_pieces.missing()) {
+    let missing_ranges = PieceRange::gather(excerpt_pieces.missing());
+    for missing_pieces in missing_ranges {
         let missing_bytes = bytes_of(missing_pieces, geometry);
         let (blob, blob_pieces) = blob.as_ref()?;
-        let expected_length = geometry.length();
+        let expected_blob_length = geometry.length();
         if !has_range(
             blob.geometry(),
             blob_pieces,
-            expected_length,
+            expected_blob_length,
             &missing_bytes,
         ) {
             return None;

@@ -84,16 +84,17 @@ impl Pulls {
         false
     }
 
-    /// Fetches a task from peers only. If the task is a segment of a file of unknown length, its
-    /// bytes are counted towards `whole_file_download`.
+    /// Fetches a task from peers only. If the task is a segment of a file of unknown length,
+    /// `whole_file_download` is the state that the pulls of that file share, such as their count of
+    /// bytes.
     pub(super) async fn fetch_from_peers_counting_towards(
         self: &Arc<Self>,
         task: TaskId,
         length: u64,
         whole_file_download: Option<Arc<Download>>,
     ) -> Result<bool, PullError> {
-        // A layer that only container runtimes have requested may be left out of the cache. This
-        // records a request that is not from a runtime, so that the layer is stored.
+        // A layer that only container runtimes have requested may be left out of the cache. A
+        // request without a client counts as not from a runtime, so the layer is stored.
         let client = None;
         self.reads.record_whether_client_is_runtime(task, client);
         let is_segment = whole_file_download.is_some();

@@ -55,8 +55,8 @@ const JOINING_PERIOD: Duration = Duration::from_secs(10);
 /// requester does.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The limit on the fetches and surveys whose facts are *protected*, which means that they are
-/// evicted after all others. The protection lasts for [`SURVEY_TIMEOUT`].
+/// The limit on the recent queries to other members whose facts are *protected*, which means that
+/// they are evicted after all others. The protection lasts for [`SURVEY_TIMEOUT`].
 const PROTECTED_FETCHES_MAX: usize = 256;
 
 /// The number of scopes whose surveys are remembered. Any other scope is surveyed again.
@@ -132,8 +132,8 @@ impl FactExchange {
     /// Evicts facts if the table is over its limit. `is_on_node` says whether this node has the
     /// blob or manifest with the given digest.
     ///
-    /// Recently fetched facts are evicted last, because a request is about to read them from the
-    /// table, for example to decide whether a hub's 404 revokes a grant.
+    /// Recently fetched facts are evicted last, because the request that has fetched them is about
+    /// to read them from the table.
     pub(super) fn evict_if_over_limit(&self, is_on_node: impl Fn(&Digest) -> bool) {
         let mut table = lock(&self.table);
         if !table.is_over_limit() {
@@ -215,8 +215,8 @@ impl FactExchange {
             before.insert(subject.clone(), change.before);
             updates.push((subject, change.after));
         }
-        let other_homes = homes.iter().flatten();
-        let requests = other_homes.map(|home| self.store_and_get_previous(*home, scope, &updates));
+        let peer_homes = homes.iter().flatten();
+        let requests = peer_homes.map(|home| self.store_and_get_previous(*home, scope, &updates));
         let mut replies = join_all(requests).await.into_iter().flatten();
         // Many nodes may learn of the same change, and only one of them should tell all members. So
         // each compares the change with what the first home knew before. Only the node that reaches
@@ -266,10 +266,10 @@ impl FactExchange {
         if request.purpose == FactPurpose::Compare {
             let has_fact = |subject: &Subject| lock(&self.table).get(scope, subject).is_some();
             facts.retain(|(subject, fact)| {
-                // A refusal of access to a repository also ends the narrower grant that covers only
-                // the repository's manifests. A tag has two subjects: `TagForNoIndexClients` is for
-                // clients that accept no image index, and `Tag` for the others. A fact about either
-                // may overrule the other.
+                // A refusal of access to a repository also ends the grant for its manifests alone,
+                // which a client has until it has shown that it may read blobs. A tag has two
+                // subjects: `TagForNoIndexClients` is for clients that accept no image index, and
+                // `Tag` for the others. A fact about either may overrule the other.
                 let overruled_subject = match subject {
                     Subject::Access(grantee) => Some(Subject::manifests_only_access(*grantee)),
                     _ => subject.same_tag_for_other_clients(),
@@ -329,6 +329,7 @@ impl FactExchange {
             {
                 return facts.into_receiver_time(offset, now);
             }
+            // The sender's clock is assumed to be behind by the request's whole apparent delay.
             facts.shift_withdrawals_later(now);
         }
         // The facts may have been sent at any time from the Unix epoch (the default `WallTime`) up

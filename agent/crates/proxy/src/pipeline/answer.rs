@@ -53,8 +53,9 @@ pub(super) type RequestAndOutcome = (Arc<ClientRequest>, Outcome);
 /// Takes requests through the steps "describe" and "open".
 pub(crate) struct OutcomeResolver {
     pub(crate) adapters: Arc<Adapters>,
-    /// Tells whether any member is in a hot restart. Such a member may be the only one with the
-    /// facts or the bytes for a stale response, so a request may wait until the restart has ended.
+    /// The other members' reports on their state, which tell whether any of them is in a hot
+    /// restart. Such a member may be the only one with the facts or the bytes for a stale response,
+    /// so a request may wait until the restart has ended.
     pub(crate) member_reports: OnceLock<Arc<MemberReports>>,
     late_attempts: BackgroundTasks,
     recently_logged_stale: Expiring<String>,
@@ -157,8 +158,8 @@ impl OutcomeResolver {
                         .await;
                     return (request, outcome);
                 }
-                // The pull-through cache has failed. `via_cache` is now `None`, so the next
-                // iteration asks the upstream directly.
+                // The upstream of this request was the pull-through cache. `via_cache` is now
+                // `None`, so the next iteration sends `direct_request`.
                 Err(failure) if failure.stems_from_upstream() => {}
                 outcome => return (request, outcome),
             }

@@ -7,16 +7,18 @@
 //! these cases apart by requesting, with the client's credentials, a *witness*: a blob that the
 //! repository is known to have.
 //!
-//! The *principal* is the client, as its credentials identify it. Its *identity* is the one under
-//! which its grants are recorded for outages. There are two anonymous identities, with and without
-//! a token. A refusal of one applies to both. The exception is a Bearer challenge to a request
-//! without credentials, because the client may still get an anonymous token that works.
+//! The *principal* is the client, as its credentials identify it. Its grants are recorded for
+//! outages under an *identity*, which usually stays the same when its token changes. There are two
+//! anonymous identities, with and without a token. A refusal of one applies to both. The exception
+//! is a Bearer challenge to a request without credentials, because the client may still get an
+//! anonymous token that works.
 //!
 //! A registry's vulnerability scanner may refuse the GET of a manifest, and still allow its HEAD.
 //! Such a *block* therefore outlasts any successful HEAD, and only a successful GET ends it.
 //!
-//! The agent's requests in this module have none of the client's headers except its credentials.
-//! One client's unusual request therefore cannot make the cluster forget what other clients need.
+//! The agent's requests for a witness or a denied item have none of the client's headers except its
+//! credentials. One client's unusual request therefore cannot make the cluster forget what other
+//! clients need.
 
 use std::borrow::Cow;
 use std::time::Duration;
@@ -139,7 +141,7 @@ pub(super) async fn forget_denied_grant_or_item(request: &RegistryRequest<'_>, d
     // learn the digest behind a tag, and to learn whether the client has access if the request for
     // the witness has not shown that.
     let needs_head = has_access.is_none_or(|has_access| has_access && request.tag().is_some());
-    if is_refused_get(request, &denial)
+    if is_refused_manifest_get(request, &denial)
         && needs_head
         && let Some(response_head) = repeat_with_only_credentials(request, &Method::HEAD).await
         && response_head.status.is_success()
@@ -187,7 +189,7 @@ pub(super) async fn forget_denied_grant_or_item(request: &RegistryRequest<'_>, d
         (result @ (Retest::Denied | Retest::Inconclusive), _) => {
             // A block is recorded only if the retest was denied too. Forgetting needs less
             // evidence, because any client's HEAD restores what was forgotten.
-            let is_blocked = result == Retest::Denied && is_refused_get(request, &denial);
+            let is_blocked = result == Retest::Denied && is_refused_manifest_get(request, &denial);
             let forget_at = |alias| forget_item_or_tag(alias, &denial, refused_digest, is_blocked);
             join_all(aliases.iter().map(forget_at)).await;
         }
@@ -200,7 +202,7 @@ pub(super) async fn forget_denied_grant_or_item(request: &RegistryRequest<'_>, d
 
 /// Returns whether the denial is of a GET of a manifest, and does not say that the manifest is
 /// missing.
-fn is_refused_get(request: &RegistryRequest<'_>, denial: &Denial) -> bool {
+fn is_refused_manifest_get(request: &RegistryRequest<'_>, denial: &Denial) -> bool {
     request.path.is_manifest() && request.client_request.is_get() && *denial != Denial::Missing
 }
 
@@ -270,7 +272,8 @@ async fn forget_item(request: &RegistryRequest<'_>, item: RepositoryItem) {
         .forget_item_and_grants(&request.repository, item);
     if item.is_manifest {
         let name = item.digest.to_string();
-        // This drops the cached resolution of the digest, and the grants that nodes share for it.
+        // A manifest's digest is looked up like a tag. This drops the cached result of that lookup,
+        // and the grants for the manifest that nodes share with each other.
         request
             .state
             .invalidate_lookup_and_grants(&request.repository, &name)
@@ -286,8 +289,8 @@ async fn revoke(request: &RegistryRequest<'_>, identities: &[OutageIdentity]) {
         .is_some();
     let authorizer = &request.services.authorizer;
     authorizer.revoke(&request.repository, identities).await;
-    // A public repository may always ask for an anonymous token. So the refusal of a request
-    // without credentials shows a change only if such requests had a grant.
+    // Even a public repository may demand that clients get an anonymous token. So the refusal of a
+    // request without credentials shows a change only if such requests had a grant.
     let is_now_private = identities.contains(&OutageIdentity::AnonymousToken)
         || (was_readable_without_token && identities.contains(&OutageIdentity::NoCredentials));
     if is_now_private && request.repository.allows_stale() {
@@ -317,8 +320,7 @@ pub(super) async fn revoke_if_password_rejected(
     }
     // Harbor's token service responds to a wrong password with an anonymous token, which the
     // registry then refuses. But the token for a right password may lack access too. So the agent
-    // tests the password at the token service. The reason `Restricted` means that the password has
-    // not been rejected outright, so the grants stay if the test has no result.
+    // tests the password at the token service. The grants stay if that test has no result.
     if matches!(
         principal.proof,
         IdentityProof::TokenFetchedThroughAgent { .. }
@@ -361,6 +363,7 @@ async fn may_read_witness(request: &RegistryRequest<'_>) -> Option<bool> {
     let witness = authorizer.outage_grants.witness(repository).await?;
     let upstream_request =
         with_only_credentials(request.request_for(RepositoryItem::blob(witness))?);
+    // The response to a HEAD would lack the error's body, which is read below.
     let uses_get = true;
     // The check of access to a file works for a blob's URL too.
     let access_check = check_file(&request.services.upstream, &upstream_request, uses_get);

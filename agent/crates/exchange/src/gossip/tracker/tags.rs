@@ -1,8 +1,8 @@
 //! Resolves image tags at their homes, and keeps those homes up to date.
 //!
-//! A tag's home is chosen like a blob's. If the home does not respond, the caller asks the
-//! registry. The member that would replace the home, the next in rank, receives the same updates,
-//! so the tag still resolves if the home dies.
+//! A tag's home is chosen like a blob's. A lookup asks only that home, and if it does not respond,
+//! the caller asks the registry. The next member in rank receives the same updates, so it knows the
+//! tag when gossip declares the home dead and it takes over.
 
 use std::time::Duration;
 

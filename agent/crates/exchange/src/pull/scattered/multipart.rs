@@ -32,7 +32,7 @@ type Chunk = Result<Bytes, UpstreamError>;
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Declined {
     /// The upstream ignores or rejects a request with this number of ranges, or responds to it with
-    /// a `Content-Encoding`.
+    /// a `Content-Encoding`. In each case, a request for fewer ranges may work.
     TooManyRanges,
     /// The upstream may be failing, may refuse the client, or may have another version of the file.
     /// Requests for single ranges will show which of these it is.

@@ -26,8 +26,8 @@ pub(crate) struct UpstreamReads {
     pub(super) recent_segments: Mutex<VecDeque<(TaskId, Option<NodeId>)>>,
 }
 
-/// Segments that this node's clients have not received yet, by their offset in the file. A segment
-/// is not evicted while this map has a reference to its `Blob`.
+/// Segments that none of this node's clients has received yet, by their offset in the file. A
+/// segment is not evicted while this map has a reference to its `Blob`.
 pub(super) type UndeliveredSegments = Mutex<BTreeMap<u64, Arc<Blob>>>;
 
 /// The read of one file from its upstream. It continues as long as one of its clients is connected.
