@@ -13,8 +13,9 @@
 //! | `Listening`, with its addresses | |
 //!
 //! The *inheritance* is what the successor takes over: the listening sockets, the key that seals
-//! the URLs given to clients, and the *back channel*. That is a socket pair over which retired
-//! agents reach the newest agent, for example to read the rest of a blob from its cache.
+//! the URLs given to clients, and the *back channel*. That is a socket pair over which the agents
+//! that this and earlier hot restarts have retired reach the newest agent, for example to read the
+//! rest of a blob from its cache.
 //!
 //! The successor may send `Failed` instead of any of its messages. It accepts no client before the
 //! end of the protocol, so until then it can die without harm. Each message is JSON, preceded by

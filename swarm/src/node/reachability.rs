@@ -47,7 +47,8 @@ impl Reachability {
         // A member that has not answered a call, but has sent a packet since, may be slow rather
         // than dead, and so stays in the list.
         let packets_received_from = |node: NodeId| view.packets_received_from(node);
-        let responds = |node: &NodeId| !self.silent.is_skipped(*node, packets_received_from, now);
-        rendezvous::homes(me, view.ranked(task).into_iter().filter(responds))
+        let may_be_home =
+            |node: &NodeId| !self.silent.is_skipped(*node, packets_received_from, now);
+        rendezvous::homes(me, view.ranked(task).into_iter().filter(may_be_home))
     }
 }

@@ -65,7 +65,7 @@ use crate::lock::lock;
 #[allow(missing_docs)]
 #[derive(Debug)]
 pub struct Metrics {
-    /// In this field, in `registry_requests` and in their help texts, "registry" stands for any
+    /// In the names and help texts of this field and the next two, "registry" stands for any
     /// upstream.
     pub registry_bytes: Counter,
     pub registry_requests: Counter,
@@ -95,7 +95,7 @@ pub struct Metrics {
     checks_failing: Family<CheckLabel, Gauge>,
     certificate_expiry: Family<[(&'static str, String); 1], Gauge>,
     /// This gauge and the next have a series for each *entry*, an item of the configuration's list
-    /// `hold`. An entry may apply to only some nodes, which it is then said to *select*.
+    /// `hold`.
     hold_ready: Family<[(&'static str, String); 1], Gauge>,
     hold_missing_bytes: Family<[(&'static str, String); 1], Gauge>,
     pub hold_folder_bytes: Gauge,
@@ -521,8 +521,8 @@ impl Metrics {
     }
 
     /// Replaces the gauges of the entries of `hold`, the configured list of images, models and
-    /// files that nodes must always have. Only the entries that select this node have gauges. Each
-    /// tuple has an entry's name, whether it is ready, and its missing bytes.
+    /// files that nodes must always have. Only the entries that apply to this node have gauges.
+    /// Each tuple has an entry's name, whether it is ready, and its missing bytes.
     pub fn set_hold_gauges<'a>(&self, entries: impl IntoIterator<Item = (&'a str, bool, u64)>) {
         self.hold_ready.clear();
         self.hold_missing_bytes.clear();
@@ -600,7 +600,7 @@ mod tests {
             let words = text.split(|letter: char| !letter.is_ascii_alphanumeric() && letter != '_');
             let used: BTreeSet<String> = words
                 .filter(|word| word.starts_with("darter_"))
-                // `NAME_count` is a series of the histogram `NAME`.
+                // A query may use the series `NAME_count` of a submodule's histogram `NAME`.
                 .map(|word| word.trim_end_matches("_count").to_owned())
                 .collect();
             assert!(
@@ -612,7 +612,8 @@ mod tests {
     }
 
     /// Most of these series appear only with their first event. A comparison with a scrape of an
-    /// earlier release would therefore miss a changed name.
+    /// earlier release would therefore miss a changed name. The module `labels` explains the
+    /// values.
     #[test]
     fn rare_series_keep_their_released_names() {
         let metrics = Metrics::default();

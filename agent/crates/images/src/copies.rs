@@ -109,7 +109,7 @@ impl BlobCopies<'_> {
         // A manifest can list a false length. A pull with the false length would disturb the
         // clients that pull the same task with the true one.
         let has_same_length = |fact: &Fact| match &fact.last_value {
-            Some(FactValue::Blob(_, length)) => *length == content.length,
+            Some(FactValue::Blob(_digest, length)) => *length == content.length,
             Some(FactValue::Manifest(manifest)) => manifest.length == content.length,
             _ => false,
         };
@@ -122,7 +122,8 @@ impl BlobCopies<'_> {
                 }
                 // A repository's name is recorded as a fact only if its registry is trusted. All
                 // such repositories use the same task for a digest.
-                if trusted_image_repository(facts).is_some() {
+                let recorded_name = trusted_image_repository(facts);
+                if recorded_name.is_some() {
                     found.push((scope.clone(), content.digest_only_task()));
                     continue;
                 }

@@ -219,8 +219,8 @@ impl Inventory {
     }
 
     /// Returns containerd's images whose names pass `is_wanted`, latest first. Without containerd's
-    /// socket, they come from the init container's list. `listed::newest_records` limits their
-    /// number.
+    /// socket, they come from the init container's list. Either way, only the latest
+    /// `listed::NAMES_MAX` names are considered.
     pub(crate) async fn runtime_images(
         &self,
         is_wanted: impl Fn(&ImageName) -> bool,
@@ -240,8 +240,8 @@ impl Inventory {
     async fn complete_images(&self, records: Vec<ImageRecord>) -> Vec<Image> {
         let mut images = Vec::new();
         for record in records {
-            // Every entry of containerd's own images counts. `Self::images` explains why the
-            // entries of other images are checked.
+            // Whatever one of containerd's images lists counts as being in the image's repository.
+            // `Self::images` explains why that is checked for other images.
             let is_in_repository = |_: ContentDescriptor| true;
             let contents = self
                 .content
@@ -303,8 +303,8 @@ impl Inventory {
             // served it from this repository, or if the image is one of containerd's.
             //
             // A listed manifest must also have been served with the media type that its entry
-            // claims. A registry checks that a manifest's layers are in the repository only if it
-            // treats that manifest as an image.
+            // claims. The layers of an image manifest are not checked here, because the registry
+            // has checked them. But it has done so only if it treats that manifest as an image.
             let is_in_repository = |item: ContentDescriptor| match served_manifests
                 .get(&name.with_digest(item.digest))
             {
@@ -470,6 +470,7 @@ mod tests {
         let name: ImageName = "registry.example/team/app:1".parse().unwrap();
         let manifest =
             manifest_with_layer(store_in_runtime(folder, &json!("layer"), NOT_A_MANIFEST));
+        // The facts of a shared repository need no registry, so they are the easiest to set up.
         recorded::record_shared_image(
             &facts,
             &Image {
@@ -493,6 +494,8 @@ mod tests {
             let facts = Arc::new(FactStore::without_peers_or_disk());
             let no_socket = None;
             let inventory = Inventory::new(content_store(folder), facts.clone(), no_socket, folder);
+            // No fact says that the repository has this layer, which could be another repository's.
+            // It may be found only through a manifest that the registry has served as an image.
             let layer = store_in_runtime(folder, &json!("private"), NOT_A_MANIFEST);
             let child = store_in_runtime(folder, &manifest_with_layer(layer), Some(served_as));
             // The index's entry always gives the child the media type of an image manifest.

@@ -77,8 +77,8 @@ impl Adapter for IndexRequest<'_> {
                 || list_elements(client_request.headers(), &ACCEPT).any(is_page_type);
             // Three kinds of request are served as files even if they look like one for a page. A
             // URL with a digest belongs to a package. A URL outside the index's base path is not a
-            // page of this index. A client without a `link_map` uses the index's own URLs, with the
-            // agent as its proxy, so no link has to be rewritten for it.
+            // page of this index. A client without a `link_map`, which maps the index's URLs to the
+            // agent's, uses the agent as its proxy, so no link has to be rewritten for it.
             if let Some(links) = &client_request.link_map
                 && is_page
                 && client_request.hints.digest.is_none()
@@ -112,10 +112,10 @@ impl Adapter for IndexRequest<'_> {
             let may_need_credentials = failure
                 .upstream_refusal_status()
                 .is_some_and(|status| matches!(status.as_u16(), 401 | 403 | 404));
-            let may_reach_server = self.link_to_check().is_none();
+            let is_server_allowed = self.link_to_check().is_none();
             if may_need_credentials
                 && client_request.withholds_client_credentials()
-                && may_reach_server
+                && is_server_allowed
             {
                 return Ok(Reply {
                     served_from: redirect_bypass(),

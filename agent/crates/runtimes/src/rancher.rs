@@ -135,6 +135,7 @@ pub(super) fn plan(
     }
     let certs_folder = generated_folder(kind).join("certs.d");
     for host in registries {
+        // If the closure fails, the plan lists this registry as refused, and the loop goes on.
         plan.add_or_refuse_registry(setup, host, |plan| {
             let name = registry_name(host);
             if let Ok(hosts) =
@@ -149,6 +150,7 @@ pub(super) fn plan(
             let changed_text = with_agent(setup, &path, &text, host, plan)?;
             let file = DesiredFile::partly_owned(&path, changed_text, PUBLIC_MODE);
             // This fails if the file may not be written, for example because it is a link.
+            // `change_record` has what earlier runs of the command have written.
             setup.change_record.check_may_write(&setup.root, &file)?;
             text = file.text;
             listed_in_yaml.push(host);

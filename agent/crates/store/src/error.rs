@@ -90,7 +90,7 @@ pub enum StoreError {
     ///
     /// Two other cases give this error too. One is a runtime blob with the wrong bytes. The other
     /// is a *forged* piece: a member has vouched for the piece, but it does not match its proof
-    /// (see the module `publish`).
+    /// (see `publish::drop_corrupt_piece`).
     #[error("the blob does not match its digest")]
     Poisoned,
     /// The blob was discarded, or its files were deleted externally. Create it again.

@@ -64,7 +64,8 @@ pub struct Delegation {
 /// The party on whose behalf the agent signs in.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Owner {
-    /// A client. Of the client's credentials, the token service gets only the password.
+    /// A client. The token service gets only [`Delegation::password`], and no credentials from the
+    /// client's other headers.
     Client,
     /// A client that has sent all its credentials to the agent's realm, which is the URL at which
     /// the agent hands out tokens. The registry's token service gets the password, and also the
@@ -83,7 +84,7 @@ pub struct Secret(HeaderValue);
 
 impl Auth {
     /// Returns the authentication for another host that a redirect has led to. That host gets no
-    /// credentials of the client, the node or the operator.
+    /// credentials of the client or the node, and none from `credentials_file`.
     pub(crate) fn without_credentials() -> Self {
         Self {
             credentials: Credentials::Anonymous,

@@ -4,6 +4,9 @@
 //! *caller* is the member that asks for a lease. A *holder* here is a member that has a given
 //! piece. A member is *banned* if the home lists it as a holder to nobody, because others have
 //! complained about it (see the module `blame`). `Swarm` is the home's state for one task.
+//!
+//! A task has several homes while members disagree about the membership. Each home then *claims*
+//! the pieces that its members have or are fetching (see the module `bridge`).
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -37,9 +40,9 @@ struct LeaseRequest<'a> {
     stuck_fetchers: Vec<NodeId>,
     /// The run length that `caller` has asked for, or 0 if it has asked for none.
     requested_piece_count: u32,
-    /// Whether another home of the task may have active leases, so that this home grants only
+    /// Whether another home of the task may have active leases. This home then grants only
     /// single pieces that readers wait for.
-    is_deferring: bool,
+    defers_to_other_home: bool,
     /// Whether the pull of `caller` is a *partial read*: it wants only the pieces that it lists as
     /// lacking, and not the whole blob.
     is_partial_read: bool,
@@ -79,15 +82,16 @@ impl LeaseRequest<'_> {
             self.is_final_request && !leases.has_lease(self.caller);
         let needs_several_pieces =
             replaces_stuck_fetcher || self.is_partial_read || is_final_request_without_lease;
-        let is_single_piece =
-            self.is_deferring || self.banned.contains(&self.caller) || !needs_several_pieces;
+        let is_single_piece = self.defers_to_other_home
+            || self.banned.contains(&self.caller)
+            || !needs_several_pieces;
         if is_single_piece {
             return Some(PieceRange { first, count: 1 });
         }
 
         let is_free = |piece: PieceIndex| self.is_free(piece, &ignored_fetchers, self.distrusted);
         if scattered.is_some() {
-            // The member wants many short runs, and fetches them with one request. So the lease
+            // The member wants many short ranges, and fetches them with one request. So the lease
             // spans the gaps between the awaited pieces. The home and the fetcher both leave the
             // gaps out (see the module `scatter`).
             let further = awaited.range(first..).skip_while(|piece| **piece == first);
@@ -136,7 +140,7 @@ impl LeaseRequest<'_> {
             return None;
         }
         // While another home may have active leases, the run might duplicate one of them.
-        if self.is_deferring || self.is_at_limit() {
+        if self.defers_to_other_home || self.is_at_limit() {
             return None;
         }
         // No other member would get the pieces that a banned member fetches.
@@ -208,7 +212,7 @@ impl LeaseRequest<'_> {
     }
 
     /// Whether the caller lacks `piece`, no member outside `ignored_holders` has it, and no other
-    /// home of the task has claimed it for its own members (see the module `bridge`).
+    /// home of the task has claimed it.
     fn is_missing(&self, piece: PieceIndex, ignored_holders: &BTreeSet<NodeId>) -> bool {
         self.geometry.contains(piece)
             && !self.swarm.has_piece(self.caller, piece)
@@ -252,7 +256,7 @@ impl Swarm {
         cluster_size: usize,
     ) -> Option<PieceRange> {
         let geometry = self.geometry?;
-        // The registry is `None` if the caller has not sent this optional field.
+        // `Added` wraps an optional field that earlier releases do not send.
         let Added(registry) = request.registry;
         let stuck_fetchers = self.leases.fetchers_stuck_on_other_registry(registry, now);
         let requested_max =
@@ -267,8 +271,9 @@ impl Swarm {
             stuck_fetchers: stuck_fetchers.filter(|node| *node != caller).collect(),
             requested_piece_count: run_length::requested_piece_count(&request.lacking)
                 .min(requested_max as u32),
-            is_deferring: self.leasing_deferred_until.is_some_and(|until| now < until),
-            // A `Mark` is a flag that the member has encoded in its list of lacking pieces.
+            defers_to_other_home: self.leasing_deferred_until.is_some_and(|until| now < until),
+            // A `Mark` is a flag that the member has encoded in its list of lacking pieces: "only
+            // these pieces" or "my last request".
             is_partial_read: Mark::Only.is_on(&request.lacking),
             is_final_request: Mark::Last.is_on(&request.lacking),
             cluster_size,

@@ -44,8 +44,8 @@ pub(super) struct Run {
     /// The time from which `silence_timeout` counts. It is the latest of these events:
     ///
     /// - The run has started, or has received bytes.
-    /// - The run was kept from reading, as a regular run without a lease is while the home
-    ///   responds. The upstream is not to blame for that wait.
+    /// - This node has kept the run from reading, so the upstream is not to blame for the wait. A
+    ///   regular run without a lease may read only during times in which no home responds.
     /// - While the response is `Preparing`, this crate's caller has reported that it still awaits
     ///   the headers.
     pub(super) last_active: Instant,
@@ -93,7 +93,7 @@ impl Run {
     pub(super) fn silence_timeout(&self) -> Duration {
         match self.response {
             // This upstream ignores ranges, so another response would begin at the first byte
-            // again. A longer wait is cheaper.
+            // again. It is cheaper to wait until the whole pull would give up.
             ResponseState::Streaming if self.reads_whole_blob() => STALL_TIMEOUT,
             ResponseState::Streaming => times::TIMEOUT,
             ResponseState::Awaited | ResponseState::Preparing => FIRST_BYTE_TIMEOUT,
@@ -119,10 +119,10 @@ impl Run {
 
     /// Returns the number of pieces that are stored, and offered to neighbours, as one batch.
     ///
-    /// It is the number that the run delivers within `run_batch_time`, raised to `piece_count_min`,
-    /// and then reduced to the limits of the module `batch`. But it is 1 for a run that is new, or
-    /// delivers less than one piece in that time, because a client gets no piece of a batch until
-    /// the whole batch has arrived.
+    /// It is the number that the run delivers within `run_batch_time`, raised to the task's
+    /// preferred minimum `piece_count_min`, and then reduced to the limits of the module `batch`.
+    /// But it is 1 for a run that is new, or delivers less than one piece in that time, because a
+    /// client gets no piece of a batch until the whole batch has arrived.
     pub(super) fn batch_size(
         &self,
         geometry: &Geometry,

@@ -36,8 +36,7 @@ impl GrantSharing {
 
     /// Turns a client's `query` for a manifest into the query for the grant of that client's
     /// credentials. With `needs_get`, only a grant from a GET counts. A registry may allow a HEAD
-    /// but refuse the GET, so such grants have a separate entry from those that may come from a
-    /// HEAD.
+    /// but refuse the GET, so the grants from a GET have an entry of their own.
     pub(super) fn grant_query(
         &self,
         query: &TagQuery,

@@ -39,9 +39,10 @@ use crate::outage::{SILENCE_TIMEOUT, StaleResponse};
 use crate::outcome::{Failure, Reply};
 use crate::{documents, open};
 
-/// The delay before each request of [`is_back_end_down`]. All these requests must fail for the back
-/// end to count as down. There are several requests, because a single stray failure must not make
-/// `when_registry_down: allow` apply, which serves clients without a grant.
+/// The delay before each request of [`is_back_end_down`]. All these requests must fail for the
+/// registry's back end, such as its storage, to count as down. There are several requests, because
+/// a single stray failure must not make `when_registry_down: allow` apply, which serves clients
+/// without a grant.
 const BACK_END_CHECK_DELAYS_MS: [u64; 4] = [0, 200, 300, 500];
 
 /// Returns the stale response to a request, if the cluster has one and `terms` allow it. `terms`
@@ -92,8 +93,8 @@ pub(super) async fn is_back_end_down(request: &RegistryRequest<'_>) -> bool {
     {
         return false;
     }
-    let upstream_request =
-        with_only_credentials(password::with_only_accepted_password(request).await);
+    let stripped_request = password::with_only_accepted_password(request).await;
+    let upstream_request = with_only_credentials(stripped_request);
     let follows_redirects = true;
     for delay in BACK_END_CHECK_DELAYS_MS.map(Duration::from_millis) {
         sleep(delay).await;
@@ -244,7 +245,7 @@ async fn stale_blob<'a>(
         return Some(StaleResponse::ready(Ok(Reply::head(headers, 0))));
     }
     let fact = permitted_fact(request, terms, Some(Subject::Blob(digest)), digest).await?;
-    let &FactValue::Blob(_, length) = fact.value()? else {
+    let &FactValue::Blob(_digest, length) = fact.value()? else {
         return None;
     };
     let grant = Grant {
@@ -333,7 +334,8 @@ async fn stale_manifest<'a>(
     request: &'a RegistryRequest<'_>,
     terms: StaleTerms,
 ) -> Option<StaleResponse<'a>> {
-    // `tag_query` returns `None` for a request that only the registry may answer.
+    // `tag_query` serves only as a check here, also for a request by digest. It returns `None` if
+    // only the registry may answer, for example because the URL has a query string.
     tag_query(request)?;
     let (digest, tag_confirmed_at) = match request.item_by_digest() {
         _ if terms.policy == WhenRegistryDown::Deny => return deny_stale(request),
@@ -360,7 +362,7 @@ async fn stale_manifest<'a>(
             let served =
                 match manifest::from_swarm(request, &upstream_request, servable, headers).await {
                     Ok(served) => served?,
-                    Err(refusal) => return Some(Err(refusal.into())),
+                    Err(digest_mismatch) => return Some(Err(digest_mismatch.into())),
                 };
             // With these names, the manifest is listed among this node's images.
             request.record_image_name(digest);

@@ -59,7 +59,6 @@ pub(super) struct FailoverDriver<'a> {
 impl FailoverDriver<'_> {
     pub(super) async fn run(&self) -> FailoverResult {
         let Some(direct_route) = self.route_config(self.direct_route_request) else {
-            // The request cannot be repeated, or its kind of upstream has no stale responses.
             return FailoverResult::Upstream(self.send(RouteId::Own).await);
         };
         let via_route = self
@@ -139,7 +138,8 @@ impl FailoverDriver<'_> {
         }
     }
 
-    /// Returns `None` if the request's adapter does not support failing over.
+    /// Returns `None` if the request cannot fail over, because it must not be repeated or is of a
+    /// kind that never gets a stale response.
     fn route_config(&self, request: &ClientRequest) -> Option<RouteConfig> {
         Some(RouteConfig {
             info: self.adapters.for_request(request).route_info()?,
@@ -149,6 +149,8 @@ impl FailoverDriver<'_> {
             is_for_api_root: request.registry_resource() == Some(&Resource::Root),
             uses_agent_as_mirror: request.uses_agent_as_mirror(),
             withholds_client_credentials: request.withholds_client_credentials(),
+            // Such a route leads to a pull-through cache, and is tried only if the registry is
+            // unreachable.
             is_last_resort_route: request.is_last_resort_route,
         })
     }
@@ -185,7 +187,7 @@ impl FailoverDriver<'_> {
             // No attempt has ended, but the probes show that waiting is of no use.
             (FinalError::Abandoned(error), _) => error.into(),
             // The server that the client has asked for has no result. It was either not asked, or
-            // its attempt is still under way.
+            // its attempt is still under way. The text follows "the registry's reply is wrong:".
             _ => UpstreamError::InvalidResponse(
                 "there is none, because the registry was not asked or has not responded yet",
             )
