@@ -9,7 +9,7 @@
 use std::time::Duration;
 
 /// From this *speedup* on, the upstream counts as limiting each connection. The speedup is the rate
-/// of all runs together, divided by the *base rate*, which is that of fewer runs.
+/// of all runs together, divided by the *base rate*, which is the rate without the added runs.
 ///
 /// If the link is the limit, the speedup stays below this value. The reason is that the first runs
 /// have the link to themselves while the added runs still wait for their responses. The base rate
@@ -28,7 +28,7 @@ pub(crate) fn pieces_per_second(pieces: u32, elapsed: Duration) -> f64 {
     f64::from(pieces) / elapsed.max(ELAPSED_MIN).as_secs_f64()
 }
 
-/// The best rate of all runs together, compared with the rate of fewer runs.
+/// The best rate of all runs together, compared with the rate without the added runs.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Speedup {
     /// The best rate of a single run, or the rate before runs were added if that is higher.

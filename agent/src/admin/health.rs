@@ -149,13 +149,13 @@ impl NodeHealth {
         let peers = admin.gossip.as_ref().map(|gossip| {
             let roster = gossip.roster().borrow().clone();
             let alone = gossip.alone_status();
-            let foreign_gossip_at = admin.metrics.other_cluster_gossip_at();
+            let last_foreign_gossip_at = admin.metrics.other_cluster_gossip_at();
             PeerHealth {
                 peer_count: roster.other_members.len(),
                 // Foreign gossip counts only if the node is configured to look for members, and if
                 // it has arrived since the node became alone.
                 receives_foreign_gossip: alone.as_ref().is_some_and(|alone| {
-                    alone.expects_members() && Some(alone.since) <= foreign_gossip_at
+                    alone.expects_members() && Some(alone.since) <= last_foreign_gossip_at
                 }),
                 alone,
                 addresses_without_member: members::addresses_without_member(
@@ -187,14 +187,16 @@ impl NodeHealth {
         let misses = &admin.metrics.misses;
         let is_too_old = |at: SystemTime| at.elapsed().is_ok_and(|ago| ago > MISS_WINDOW);
         // An image that was loaded from a file or built on this node looks like one that was pulled
-        // without the agent. Such images are expected if `cache.runtime_socket` is set. Then layers
-        // that the agent has not served are no problem once any client has used the agent.
-        let may_be_unpulled_image = admin.expects_unpulled_images && misses.has_seen_client();
-        // A blob that exceeds the cache can still pass through it in parts. Its reader needs space
-        // for two parts, so splitting helps only a blob that is longer than that. If it helps the
-        // smallest blob that exceeds the cache, it helps all of them.
+        // without the agent. Such images are expected if `cache.runtime_socket` is set, because
+        // that setting lets the agent find them. Then layers that the agent has not served are no
+        // problem once any client has used the agent.
+        let may_be_local_image = admin.expects_unpulled_images && misses.has_seen_client();
+        // If some blobs do not fit the cache, a bypass stays a problem even after the swarm has
+        // served another layer. A blob that exceeds the cache can still pass through it in parts.
+        // Its reader needs space for two parts, so splitting helps only a blob that is longer than
+        // that. If it helps the smallest blob that exceeds the cache, it helps all of them.
         let smallest_oversize_bytes = admin.store.max_bytes().saturating_add(1);
-        let cache_fits_any_blob = admin
+        let cache_fits_every_blob = admin
             .size_thresholds
             .is_longer_than_two_parts(smallest_oversize_bytes);
         // `Failed` means that a registry gave no usable response. The cause may be that the runtime
@@ -202,7 +204,7 @@ impl NodeHealth {
         // difference only after such a failure.
         let has_registry_failed = misses.records().iter().any(|miss| {
             miss.reason == MissReason::Failed
-                && miss.is_problem(cache_fits_any_blob)
+                && miss.is_problem(cache_fits_every_blob)
                 && !is_too_old(miss.last_at)
         });
         let (runtime_problems, configured_at) =
@@ -244,7 +246,7 @@ impl NodeHealth {
             .filter(|at| {
                 Some(*at) > configured_at && !is_from_local_registry(*at) && !were_layers_tunnelled
             })
-            .filter(|at| !may_be_unpulled_image && (!is_too_old(*at) || !misses.has_seen_client()));
+            .filter(|at| !may_be_local_image && (!is_too_old(*at) || !misses.has_seen_client()));
         // A pull from a mistyped registry fails without the agent too, so it is not the agent's
         // problem. If the registry is real, the runtime gets its layers directly, which sets
         // `skipped_agent_at`.
@@ -289,7 +291,7 @@ impl NodeHealth {
             problem_misses: other_misses
                 .into_iter()
                 .filter(|record| {
-                    record.is_problem(cache_fits_any_blob)
+                    record.is_problem(cache_fits_every_blob)
                         && !is_too_old(record.last_at)
                         && !may_be_typo(record)
                 })
@@ -618,7 +620,8 @@ impl NodeHealth {
             return Ok("recent pulls show no problem on this node".to_owned());
         }
         let line = |record: &MissRecord| {
-            let what = record.names.back().unwrap_or(&record.item.host);
+            let latest_image = record.names.back();
+            let what = latest_image.unwrap_or(&record.item.host);
             let outcome = if record.reason.is_bypass() {
                 "was not shared"
             } else {
@@ -684,7 +687,7 @@ impl NodeHealth {
     fn should_be_shared(&self, authority: &str) -> bool {
         Server::https(authority).is_ok_and(|server| {
             let address = server.address();
-            // This spelling has the port, unless that is 443.
+            // Hosts are compared as image names spell them: with the port, unless that is 443.
             let name = address.image_name_host();
             let is_same = |registry: &HostPort| registry.image_name_host() == name;
             let is_match = |pattern: &HostPattern| pattern.matches(&address.host, server.port());

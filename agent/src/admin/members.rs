@@ -17,7 +17,7 @@ pub(crate) enum MemberStatus {
     Me,
     /// A peer whose gossip reaches this node.
     Alive,
-    /// An address that discovery has found, and at which no member is known.
+    /// A bootstrap address at which no member is known.
     #[serde(rename = "silent")]
     AddressWithoutMember,
 }

@@ -102,9 +102,9 @@ pub(super) async fn remove_everywhere(
         return remove(id_or_digest, pulls).await;
     };
     // One digest may belong to several tasks, because some blobs have a separate task for each
-    // place that they come from, such as each repository of an untrusted registry. Such a task is a
-    // *per-upstream copy*. A member of an earlier release removes only the exact task that it is
-    // told, so the peers are told each task with the digest.
+    // upstream that they come from: a *per-upstream copy*. Each repository of an untrusted registry
+    // counts as an upstream here. A member of an earlier release removes only the exact task that
+    // it is told, so the peers are told each task with the digest.
     let gossiped_tasks = gossip.progress_by_task().into_keys();
     let gossiped_copies = gossiped_tasks.filter(|other| is_per_upstream_copy_of(other, &task));
     let tasks = gossiped_copies

@@ -84,8 +84,8 @@ impl<'a> Resumption<'a> {
         self.earlier_files.as_ref()?.get(&file.path)
     }
 
-    /// Returns whether a file was complete before this attempt, and lies in `.darter/files`, where
-    /// the files for held folders are stored, rather than in the cache.
+    /// Returns whether a file was complete before this attempt, and was stored for a held folder
+    /// rather than in the cache.
     pub(super) fn was_complete_outside_cache(&self, file: &RevisionFile) -> bool {
         self.earlier_file(file)
             .is_some_and(HeldFile::is_stored_for_folder)

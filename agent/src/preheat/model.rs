@@ -3,7 +3,7 @@
 //!
 //! Besides its files, a revision needs the model hub's *documents*: the listing of its files, and
 //! the API's descriptions of it. Without them, no client can load the model while the hub is down.
-//! Files that are too short for the swarm are saved as documents too.
+//! Files that are too short for the swarm (under 64 KiB) are saved as documents too.
 
 mod api;
 
@@ -27,9 +27,9 @@ use self::api::{ClusterCachedHubApi, is_commit};
 use super::client::{CONCURRENT_DOWNLOADS, PreheatClient, PreheatProgress, status_error};
 use super::error::FetchError;
 
-/// The listing of the whole repository is saved even if only one of its folders is fetched. This is
-/// the limit on that listing's pages. The public hub has 1,000 entries on each page.
-const ROOT_PAGES_MAX: usize = 100;
+/// The most pages of the whole repository's listing that are saved when only one of its files or
+/// folders is fetched. The public hub has 1,000 entries on each page.
+const REPOSITORY_LISTING_PAGES_MAX: usize = 100;
 
 /// The file that `HubModel::resolve_commit` asks for if it knows no other. The public hub puts it
 /// into every new repository.
@@ -235,7 +235,7 @@ impl<'a> HubModel<'a> {
         let mut next_url = self
             .model
             .tree_url(&self.hub_url, commit, root_folder, is_recursive);
-        for _ in 0..ROOT_PAGES_MAX {
+        for _ in 0..REPOSITORY_LISTING_PAGES_MAX {
             let Some(url) = next_url else { break };
             let page = self.api.get(&url).await.ok();
             next_url = page.and_then(|page| next_page(&url, &page.headers).ok()?);
@@ -265,7 +265,8 @@ impl<'a> HubModel<'a> {
 
     /// Downloads a file into the cache, and returns its task and length. Returns `None` for an
     /// empty file, and for a file that is too short for the swarm if the cluster saves no
-    /// documents.
+    /// documents. A file without a listed size also gives `None` if its response is too short for
+    /// the swarm or states no length.
     pub(crate) async fn cache_file(
         &self,
         file: &RevisionFile,
@@ -278,8 +279,8 @@ impl<'a> HubModel<'a> {
             // There is no task if the response was too short for the swarm, or had no length. The
             // length then counts as 0, which fails the check against a listed size.
             let length = length.unwrap_or(0);
-            let digest = task.and_then(|task| task.content());
-            file.verify(Some(length), digest)?;
+            let content_digest = task.and_then(|task| task.content());
+            file.verify(Some(length), content_digest)?;
             return Ok(cached);
         }
         let mut body = client.open_file(&file.url, file.size).await?;

@@ -22,8 +22,8 @@ impl Node {
     ///
     /// - It already uses no peers.
     /// - It needs pieces from another zone.
-    /// - Its neighbours need it, because more of them are still downloading than have finished and
-    ///   offer all pieces that the pull lacks (`Pull::finished_holder_count`).
+    /// - Its neighbours need it, because those that are still downloading outnumber the *finished
+    ///   holders*. These are the finished neighbours that offer every piece that the pull lacks.
     ///
     /// `choose_window` is called last, when nothing else can prevent the change. It is therefore
     /// safe for it to make the blob transient in the cache. It returns how many pieces to fetch
@@ -39,7 +39,7 @@ impl Node {
         };
         let pull = &self.pulls[index].pull;
         // A private home cannot send the pull to holders in other zones, so the pull would fetch
-        // their pieces from the upstream instead, unless a finished neighbour has them all.
+        // their pieces from the upstream instead, unless there is a finished holder.
         let needs_imports = pull.downloader.has_exporters() && pull.finished_holder_count() == 0;
         if pull.avoids_peers()
             || needs_imports

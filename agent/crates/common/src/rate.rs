@@ -32,7 +32,7 @@ pub struct RateLimit {
     queue: tokio::sync::Mutex<()>,
 }
 
-/// The bytes in excess of the limit, as of `updated_at`.
+/// The counted bytes that the limit has not yet allowed, as of `updated_at`.
 #[derive(Debug)]
 struct RateDebt {
     bytes: f64,

@@ -2,8 +2,8 @@
 //!
 //! There are four steps. The module `containerd`, `docker` or `crio` plans the files, and refuses
 //! if existing settings would be lost. `probe` checks that the agent works. `record` saves the old
-//! contents and writes the files, so that the change can be undone exactly. `connection` tests
-//! whether the running runtime now uses the agent.
+//! contents in a *change record* on disk, so that the change can be undone exactly, and then writes
+//! the files. `connection` tests whether the running runtime now uses the agent.
 //!
 //! [`problem`] saves the reasons why pulls still do not go through the agent, for the agent's
 //! health checks. `tls` gives the agent the runtime's CAs. [`pod`] and `unattended` configure the
@@ -146,7 +146,8 @@ fn undo(args: &NodeConfigureArgs, config: Option<&Config>) -> anyhow::Result<()>
         tls::save_imported_cas(&cas_file, args.runtime, Vec::new())?;
     }
     if let Some(config) = config {
-        remove_saved_problems(&root.locate(&config.cache.dir)).context(PROBLEMS_FILE)?;
+        let cache_dir_below_root = root.locate(&config.cache.dir);
+        remove_saved_problems(&cache_dir_below_root).context(PROBLEMS_FILE)?;
     }
     let next_steps = None;
     let lines = report_lines(&root, args.runtime, &file_outcomes, next_steps);
@@ -183,6 +184,7 @@ async fn connect_runtime(args: &NodeConfigureArgs, config: Config) -> anyhow::Re
     if args.pull.is_some() && !setup.root.is_own_root() {
         bail!("--pull uses this host's runtime, so it cannot be combined with --root");
     }
+    // The agent's CA may be limited to other hosts than those in `hijack.hosts`.
     if let Some(problem) = setup.config.hijack.unsignable_hosts_problem() {
         print_error(&format!("WARNING: {problem}"));
     }
@@ -217,22 +219,25 @@ async fn connect_runtime(args: &NodeConfigureArgs, config: Config) -> anyhow::Re
     // The runtime has a client certificate that the agent lacks. The probe then runs even if
     // nothing changes, because it shows whether the registry requires that certificate.
     let may_lack_client_certificate = !certificate_warnings.is_empty() && !args.force;
+    let has_image_to_probe = args.probe.is_some();
     if changes_anything && args.force {
         print_error("WARNING: --force skips the probe; pulls may fail if the agent does not work");
-    } else if changes_anything || args.probe.is_some() || may_lack_client_certificate {
+    } else if changes_anything || has_image_to_probe || may_lack_client_certificate {
         // This loads the CAs that were just saved.
         setup.config = setup.config.reload_files()?;
+        // With new CAs, the probe gives the agent time to load them.
         let has_new_cas = earlier_cas.is_some();
         let mut probe_result = probe::run(&setup, has_new_cas).await;
         if let (Err(error), Some(earlier)) = (&probe_result, earlier_cas) {
-            if changes_runtime_files || args.probe.is_some() {
+            if changes_runtime_files || has_image_to_probe {
                 // The command is about to fail, so it puts the earlier CAs back.
                 tls::save_imported_cas(&cas_file, args.runtime, earlier)?;
             } else {
                 // Only the CAs have changed. The runtime's files already name the agent, so failing
                 // here would not protect any pull from a broken agent.
                 print_error(&format!("WARNING: the probe failed: {error:#}"));
-                probe_result = Ok(Vec::new());
+                let non_registries = Vec::new();
+                probe_result = Ok(non_registries);
             }
         }
         // If the runtime reaches registries through an outbound HTTP proxy, the probe may have
@@ -271,7 +276,9 @@ async fn connect_runtime(args: &NodeConfigureArgs, config: Config) -> anyhow::Re
     {
         lines.push(UNPACKING_TIP.to_owned());
     }
-    if setup.should_remove_proxy_drop_in() && connection_test.is_tested {
+    // The *proxy drop-in* is the systemd file that makes the agent CRI-O's proxy.
+    let has_removed_proxy_drop_in = setup.should_remove_proxy_drop_in();
+    if has_removed_proxy_drop_in && connection_test.is_tested {
         let step = restart::CRIO_RESTART_STEP;
         lines.push(format!(
             "CRI-O keeps the agent as its proxy, and cannot pull private images, until you {step}"
@@ -296,9 +303,9 @@ async fn connect_runtime(args: &NodeConfigureArgs, config: Config) -> anyhow::Re
 }
 
 /// Plans the files, and sets `needs_writing` for those that differ from the disk. Returns the plan
-/// with the updated record of changes. Removes from `setup` the *skipped* registries, which the
-/// plan leaves to the operator with a note. Fails if any other registry cannot be configured to use
-/// the agent.
+/// with the updated change record, which is not saved yet. Removes from `setup` the registries that
+/// the plan leaves to the operator with a note. Fails if any other registry cannot be configured to
+/// use the agent.
 fn plan_changes(setup: &mut RuntimeSetup<'_>) -> anyhow::Result<(RuntimePlan, ChangeRecord)> {
     let mut plan = plan(setup)?.fail_if_any_registry_refused()?;
     setup
@@ -328,8 +335,8 @@ fn write_files(
         record = ChangeRecord::load(root, runtime)?;
         record.plan_and_record_writes(root, &mut plan.files)?;
     }
-    // A run that finds no record makes the agent CRI-O's proxy if it can. If a record exists and
-    // lacks the drop-in, the agent stays a mirror. So a record is saved even if no file changes.
+    // A run that finds no change record makes the agent CRI-O's proxy if it can. If a record exists
+    // and lacks the drop-in, the agent stays a mirror. So one is saved even if no file changes.
     if setup.args.mirrors_only && !record.exists() {
         record.save(root, runtime)?;
     }
@@ -427,7 +434,7 @@ fn registries_to_configure(setup: &RuntimeSetup<'_>) -> anyhow::Result<Vec<HostP
     let RuntimeSetup {
         args, root, config, ..
     } = setup;
-    let mirror_remote = || {
+    let mirrored_registry = || {
         config
             .registry_mirror
             .remote
@@ -462,14 +469,14 @@ fn registries_to_configure(setup: &RuntimeSetup<'_>) -> anyhow::Result<Vec<HostP
         RuntimeKind::Containerd => {
             // `registry_mirror.remote` defaults to Docker Hub, so it counts only if the operator
             // has set it.
-            let mirror_remote =
-                mirror_remote().filter(|_| config.is_set_explicitly("registry_mirror.remote"));
+            let mirrored_registry =
+                mirrored_registry().filter(|_| config.is_set_explicitly("registry_mirror.remote"));
             config
                 .registries
                 .keys()
                 .cloned()
                 .chain(intercepted)
-                .chain(mirror_remote)
+                .chain(mirrored_registry)
                 .collect()
         }
     };

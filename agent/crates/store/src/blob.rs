@@ -4,6 +4,9 @@
 //! file outside the cache that the agent has written for the configuration's `hold` list. A blob's
 //! `CacheArea` is the subdirectory of the cache that has its files. In the area `External`, that is
 //! only the journal, and the bytes are in a held file or in the container runtime's store.
+//!
+//! `TaskId::digest` is a task's ID, written like a digest. `TaskId::content` is the digest of the
+//! task's bytes, if the ID has it. A *guarantee* is what a voucher says about one piece.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};

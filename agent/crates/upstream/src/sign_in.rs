@@ -9,9 +9,9 @@
 //!    client's credentials: at the target of a redirect, and at a pull-through cache in front of
 //!    the registry that the client has named.
 //!
-//! A *read* is a GET or HEAD for which the agent signs in. An *account* is the agent's record for
-//! one registry and one set of credentials. A *session* is a sign-in session: it has the
-//! `Authorization` that one repository has last accepted for one set of credentials.
+//! A *read* is a GET or HEAD. An *account* is the agent's record for one registry and one set of
+//! credentials. A *session* is a sign-in session: it has the `Authorization` that one repository
+//! has last accepted for one set of credentials.
 //!
 //! A password goes only to the registry, and to the token service (the *realm*) that the registry
 //! names in a challenge. That challenge must be the response to the read itself, or to a request
@@ -58,7 +58,8 @@ struct SignedInRead<'a> {
     password: PasswordSource<'a>,
     certificate: Option<CertificateId>,
     session: SignInSessionKey,
-    /// The kind of request, which selects the timeouts of its connection.
+    /// The kind of request, which selects the timeouts of its connection. They depend on whether
+    /// the request can *fail over* to a stale response in an outage.
     purpose: Purpose,
     target: UpstreamTarget,
     method: &'a Method,
@@ -187,6 +188,8 @@ impl Upstream {
         // Both `Withheld` and `Anonymous` mean that the client's credentials have been removed.
         // Only `Anonymous` lets the agent get an anonymous token in their place.
         match &auth.credentials {
+            // A client whose credentials are forwarded signs in by itself. A token refresh follows
+            // only if its token expires during a download.
             Credentials::Forwarded
             | Credentials::ForwardedWithTokenRefresh(_)
             | Credentials::Withheld => None,
@@ -219,7 +222,7 @@ impl PasswordSource<'_> {
     }
 
     /// Returns the password, if there is one.
-    async fn read(self) -> Result<Option<Secret>, UpstreamError> {
+    async fn load(self) -> Result<Option<Secret>, UpstreamError> {
         match self {
             Self::None => Ok(None),
             Self::File(file) => file.read_password().await.map(Some),
@@ -326,7 +329,7 @@ impl SignedInRead<'_> {
         let cached = match judge_cached() {
             Some((Reuse::Send, cached)) if !self.is_locked_out(cached.secret()) => Some(cached),
             Some((Reuse::Discard, _)) => {
-                self.forget_accepted();
+                self.forget_cached_authorization();
                 None
             }
             _ => None,
@@ -338,7 +341,7 @@ impl SignedInRead<'_> {
         if !is_rate_limit_or_server_error(response.status())
             && matches!(judge_cached(), Some((Reuse::SignInWithoutDiscarding, _)))
         {
-            self.forget_accepted();
+            self.forget_cached_authorization();
         }
         Ok(response)
     }
@@ -391,7 +394,7 @@ impl SignedInRead<'_> {
         match step {
             Step::Send(_) => self.send_with_authorization(cached).await.map(Some),
             Step::RetryWithoutToken => {
-                self.forget_accepted();
+                self.forget_cached_authorization();
                 self.send_without_authorization().await.map(Some)
             }
             Step::FetchRootChallenge => match self.api_root_read() {
@@ -402,10 +405,12 @@ impl SignedInRead<'_> {
                 let has_sent_cached = rejected != SentAuthorization::Nothing;
                 let rejected_secret = cached.filter(|_| has_sent_cached);
                 if rejected_secret.is_some() {
-                    self.forget_accepted();
+                    self.forget_cached_authorization();
                 }
                 self.sign_in(previous_headers, rejected_secret).await
             }
+            // The sign-in has failed, and the last challenge may only say that the agent's token
+            // has expired. The client needs a challenge that is about its credentials.
             Step::FetchChallengeForClient => self.send_without_authorization().await.map(Some),
         }
     }
@@ -418,7 +423,7 @@ impl SignedInRead<'_> {
         challenge: &HeaderMap,
         rejected: Option<&Secret>,
     ) -> Result<Option<Response<Incoming>>, UpstreamError> {
-        let password = self.password.read().await?;
+        let password = self.password.load().await?;
         let attempt = async || {
             // Sending the same password again would only be one more failed sign-in.
             if rejected.is_some() && rejected == password.as_ref() {
@@ -616,7 +621,7 @@ impl SignedInRead<'_> {
         Some(root)
     }
 
-    fn forget_accepted(&self) {
+    fn forget_cached_authorization(&self) {
         self.upstream.accounts.forget_accepted(&self.session);
     }
 

@@ -27,9 +27,9 @@ pub(super) fn split_latest_from_others<'a>(
     let Some(&(_, newest)) = pulls.first() else {
         return (Vec::new(), Vec::new());
     };
-    // A query for a repository matches all of its tags, but each tag has a rollout of its own. So
-    // only the pulls that match the newest pull's name count. A query for a model, for S3 or for a
-    // digest needs no such filter, because all of its pulls belong together.
+    // An image's name without a tag matches all tags, but each tag has a rollout of its own. So
+    // only the pulls that match the newest pull's name count. The other kinds of query (`hf://`,
+    // `s3://` or a digest) need no such filter, because all of their pulls belong together.
     let name_filter = WhyQuery::parse(&newest.name)
         .ok()
         .filter(|_| query.is_image_or_file_name());

@@ -9,8 +9,8 @@ use crate::endpoint::Endpoint;
 use crate::forward::UpstreamResponse;
 use crate::outcome::Failure;
 
-/// Maximum number of redirects within the hub. A renamed repository needs one. The module `head`
-/// has this limit too, and also follows the redirect to a file's bytes if they are on the hub.
+/// Maximum number of redirects within the hub. A renamed repository needs one. The limit also
+/// applies to the HEAD with which `HubRequest::head_file` asks for a file's metadata.
 pub(super) const REDIRECTS_MAX: usize = 5;
 
 /// `upstream_response` is the hub's response to `request`, a GET for `resource`. If the repository

@@ -20,12 +20,14 @@ use crate::setup::{RuntimeSetup, UNNAMED_REGISTRIES_LABEL};
 const WILDCARD: &str = "*";
 
 /// Checks that `registry.mirrors` has the agent as the first endpoint of each registry in `setup`.
-/// The returned `HostsLookup` has no directories for `hosts.toml` files, so no file is written. Its
-/// field `unconfigurable_registries` has the registries that lack an entry, and the lines that the
+///
+/// A `HostsLookup` says where containerd looks for `hosts.toml` files, and what the operator must
+/// be told. The one returned here has no directories, so no file is written. Its field
+/// `unconfigurable_registries` has the registries that lack an entry, and the lines that the
 /// operator must append to containerd's configuration for them.
 ///
-/// Returns `None` if there is no such table, or if appending entries would not be enough. The
-/// caller then configures containerd through `hosts.toml` files.
+/// Returns `None` if there is no such table, or if appending entries would not be enough. The agent
+/// then needs `hosts.toml` files, so the operator has to move any entries into such files.
 pub(super) fn hosts_lookup_if_table_suffices(
     setup: &RuntimeSetup<'_>,
     settings: &ContainerdSettings,

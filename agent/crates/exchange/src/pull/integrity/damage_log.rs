@@ -84,13 +84,15 @@ impl DamageLog {
     /// Starts or renews the refusal of a task. A renewal keeps the greater of the two
     /// `resume_offset_max`.
     pub(super) fn record(&self, task: TaskId, resume_offset_max: u64, now: Instant) {
-        let mut tasks = self.tasks.lock();
-        let earlier = tasks.get(&task).filter(|record| now < record.refused_until);
+        let mut locked_tasks = self.tasks.lock();
+        let earlier = locked_tasks
+            .get(&task)
+            .filter(|record| now < record.refused_until);
         let resume_offset_max = earlier.map_or(resume_offset_max, |record| {
             record.resume_offset_max.max(resume_offset_max)
         });
         let refused_until = now + REFUSAL_TTL;
-        tasks.put(
+        locked_tasks.put(
             task,
             DamageRecord {
                 resume_offset_max,
@@ -146,7 +148,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_refusal_covers_the_wrong_bytes_for_a_fixed_time() {
+    fn resuming_after_wrong_bytes_is_refused_for_a_fixed_time() {
         let log = DamageLog::open(Path::new("/nonexistent"));
         let now = Instant::now();
         let [task, other] = [1, 2].map(|byte| TaskId::file([byte; 32]));

@@ -18,7 +18,8 @@ impl PullIo {
         node: &mut Node,
         now: Instant,
     ) -> Option<Result<(), PullError>> {
-        if self.entry.pulls.running.is_stopping() {
+        let all_pulls = &self.entry.pulls;
+        if all_pulls.running.is_stopping() {
             return Some(Err(PullError::Stopping));
         }
         if let Some(error) = self.status.fatal_error.take() {
@@ -68,11 +69,12 @@ impl PullIo {
                 .load(Ordering::Acquire),
             has_neighbours_or_exporters: !self.sessions.is_empty() || has_exporters,
         };
+        // Runs use the credentials of one of `self.clients`. If no client is left, runs fail as
+        // `Refused` although the upstream was not asked. That counts as a real refusal only if the
+        // pull has lost a client because the upstream refused that client.
+        let is_refusal_real = !self.clients.is_empty_without_refusal();
         let error = match node.poll_give_up(&self.id().task, conditions, now)? {
-            // Runs use the credentials of one of `self.clients`. If no client is left, runs fail as
-            // `Refused` although the upstream was not asked. The pull then reports a refusal only
-            // if it has lost a client because the upstream refused that client.
-            GiveUpReason::Refused if !self.clients.is_empty_without_refusal() => PullError::Refused,
+            GiveUpReason::Refused if is_refusal_real => PullError::Refused,
             GiveUpReason::Refused | GiveUpReason::Unavailable => {
                 PullError::unavailable(&self.status.last_error)
             }
