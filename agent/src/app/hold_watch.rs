@@ -37,11 +37,11 @@ struct FileWithoutHold {
     sections: Value,
 }
 
-/// A file in which nothing has changed, except perhaps `hold`.
+/// A configuration file that the running agent can apply, because at most its `hold` has changed.
 pub(super) struct ChangedFile {
     pub(super) config: Config,
-    /// The hash of the file's whole text, which identifies the file that a list of `hold` comes
-    /// from. It is unrelated to the chart's checksum.
+    /// The hash of the file's whole text. With it, the agent can tell whether it has applied the
+    /// `hold` of a given file. It is unrelated to the chart's checksum.
     pub(super) hash: blake3::Hash,
 }
 

@@ -80,8 +80,8 @@ pub enum DropReason {
     #[error("replayed")]
     Replayed,
     /// One of three limits is reached: the queue of the sender's unproven salt is full; the sender
-    /// is a newcomer and the cluster has the most members allowed; or this node has used up its
-    /// counter, so that it cannot seal a reply.
+    /// is a newcomer and the cluster has the most members allowed (`member_limit` checks that after
+    /// opening); or this node has used up its counter, so that it cannot seal a reply.
     #[error(
         "the queue for this unverified sender is full, the cluster has too many members, or this \
          node cannot encrypt a reply"
@@ -436,8 +436,8 @@ impl Opener {
         let mut window = ReplayWindow::starting_at(header.counter);
         queued.sort_by_key(|(counter, _)| *counter);
         queued.retain(|(counter, _)| window.accept_if_fresh(*counter));
-        // Any other datagram with a lower counter may be a replay of one that this node accepted
-        // before it restarted.
+        // Any other datagram with a lower counter than the answer's may be a replay of one that
+        // this node accepted before it restarted.
         window.refuse_earlier_counters();
         self.proven
             .insert(header.sender, ProvenSender { key, window });

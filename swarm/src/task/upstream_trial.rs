@@ -29,15 +29,15 @@ const TRIAL_GROWTH_FACTOR: u32 = 4;
 /// ranges of pieces that the caller lacks. To request a trial, the list ends with this flag and
 /// then the trial's run.
 ///
-/// The flag is encoded as an empty range, as a [`darter_tracker::Mark`] is. Its `first` is not a
-/// piece, but the number that tells it from other flags. A home of an earlier release ignores the
-/// flag, and replies with the peers that have the run's pieces.
+/// The flag is encoded as an empty range. Its `first` is not a piece, but the number that tells it
+/// from the list's other flags, such as those in [`darter_tracker::Mark`]. A home of an earlier
+/// release ignores the flag, and replies with the peers that have the run's pieces.
 const TRIAL_FLAG: PieceRange = PieceRange {
     first: PieceIndex(4),
     count: 0,
 };
 
-/// Returns the run that a PullPiece with these `lacking` runs requests as a trial, if any.
+/// Returns the run that a PullPiece with this list `lacking` requests as a trial, if any.
 pub(crate) fn requested_run(lacking: &[PieceRange]) -> Option<PieceRange> {
     match lacking {
         [.., TRIAL_FLAG, run] => Some(*run),
@@ -54,8 +54,8 @@ impl Downloader {
         peers_bytes_per_second: u64,
         has_won_other_trial: bool,
     ) {
-        // `may_replace_slow_sources` is false if the agent's own bandwidth limit may be what slows
-        // the peers. An upstream that ignores ranges cannot serve a short run.
+        // A trial does not help if the agent's own bandwidth limit is what slows the peers. An
+        // upstream that ignores ranges cannot serve a short run.
         let may_start = matches!(self.trial, TrialState::Idle)
             && self.upstream_runs.may_replace_slow_sources
             && self.upstream_runs.is_idle()

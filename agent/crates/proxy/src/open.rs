@@ -72,7 +72,7 @@ pub(crate) async fn open(services: &Services, content: &Content) -> Outcome {
 }
 
 /// Like [`open`]. With a `takeover`, the upstream finishes a response that the swarm has begun and
-/// cannot finish.
+/// cannot finish, because it fails or because the request's signature is about to expire.
 pub(crate) async fn open_with_upstream_takeover(
     services: &Services,
     content: &Content,
@@ -89,7 +89,8 @@ pub(crate) async fn open_with_upstream_takeover(
         Err(NotServed::Refused(refusal)) => return Err(refusal.into()),
         Err(NotServed::Miss(reason, detail)) => (reason, detail),
     };
-    // `Uncached` means that the swarm was asked for the bytes, and has failed to deliver them.
+    // `Uncached` means that the swarm was asked for the bytes, and has failed to deliver them. The
+    // metric of fallbacks has the label `NoCache` for that.
     if let (MissReason::Uncached, Some(task)) = (reason, content.task) {
         let what = match content.kind {
             ContentKind::Blob { .. } => "registry for a blob",
@@ -97,7 +98,7 @@ pub(crate) async fn open_with_upstream_takeover(
         };
         tracing::warn!(%task, error = detail, "falling back to the {what}");
         services.metrics.record_fallback(FallbackReason::NoCache);
-        // The swarm may have failed because the file has changed, so its cached grant is dropped.
+        // The swarm may have failed because the file has changed, so access is checked again.
         services
             .authorizer
             .file_checks
@@ -143,6 +144,7 @@ async fn from_swarm(
         ContentKind::Blob { client, .. } => (false, client.clone()),
         _ if length < SWARM_FILE_BYTES_MIN => return Err(MissReason::Small.into()),
         _ if requested.is_servable_by_agent() => (true, None),
+        // The `Range` header is malformed or unsupported, or has too many ranges.
         _ => return Err(MissReason::Unusual.into()),
     };
     let task = content.task.ok_or(MissReason::Unsuited)?;
@@ -165,25 +167,24 @@ async fn from_swarm(
     } else {
         ranged_response(body, headers.clone(), ranges.first(), length)
     };
+    // Content has a guard if its URL does not name one version, so that a client that resumes could
+    // get the rest of another one. After an error that risks this, the response's position is
+    // reported as wrong bytes under `all_versions_key`, a task ID that all versions of the file
+    // have in common. `check_resumption` then refuses to resume the download.
     if let Some(VersionGuard {
-        all_versions_key: any_version_name,
+        all_versions_key,
         risks_version_change,
     }) = content.version_guard
     {
         let authorizer = services.authorizer.clone();
         let upstream_request = content.upstream_request.clone();
         let blobs = services.blobs.clone();
-        // The guard's `any_version_name` is common to all versions of the file.
-        // `risks_version_change` says whether, after the error that ends this response, the rest of
-        // the file could be of another version. If so, `report_wrong_bytes` records the response's
-        // position under that name. `check_resumption` then keeps clients from resuming the
-        // download with another version.
         let report_error = move |error: &BoxError, sent_bytes| {
-            // The file may have changed, so the client's retry must not use the cached grant.
+            // The file may have changed, so the client's retry must check access again.
             authorizer.file_checks.forget(&upstream_request);
             let evidence = Evidence::wrong_bytes_sent_up_to(last_range_start + sent_bytes);
             let may_mix_versions = error.downcast_ref().is_some_and(risks_version_change);
-            may_mix_versions.then(|| blobs.clone().report_wrong_bytes(any_version_name, evidence))
+            may_mix_versions.then(|| blobs.clone().report_wrong_bytes(all_versions_key, evidence))
         };
         response = response.map(|body| body::reporting_errors(body, report_error));
     }
@@ -224,8 +225,8 @@ pub(crate) async fn open_ranges(
     if let Ok(Err(error)) = timeout(HEADERS_DELAY_MAX, read_first_chunks).await {
         return Err(error);
     }
-    // The caller can no longer forward the request, so from now on the upstream takes over after a
-    // failure.
+    // The caller can no longer forward the request, so from now on the upstream also takes over
+    // after a failure.
     if let Some(takeover) = &takeover {
         takeover.allow_after_failure();
     }
@@ -317,9 +318,9 @@ async fn from_upstream(
     let (follows_redirects, is_confirmed) = match content.kind {
         // The registry may respond with a redirect, which clients that request several ranges of a
         // blob do not follow. So the agent refuses such a request instead of forwarding it, and the
-        // client retries one range at a time. `Unusual` marks a request that only the upstream can
-        // answer, such as a conditional one. An `Unusual` request is forwarded even if it has
-        // several ranges.
+        // client retries one range at a time. The adapter gives the reason `Unusual` for a request
+        // that only the upstream can answer, such as a conditional one. That is forwarded even if
+        // it has several ranges.
         ContentKind::Blob { .. }
             if reason != MissReason::Unusual
                 && matches!(
@@ -404,7 +405,7 @@ async fn verify_response(
     let task_to_report = content.task.filter(|_| is_confirmed);
     let guard = content.version_guard.as_ref();
     // If the guard takes a digest mismatch (`Poisoned`) as a sign that the file's version may have
-    // changed, the wrong bytes are recorded under its `any_version_name` too. The client then
+    // changed, the wrong bytes are recorded under its `all_versions_key` too. The client then
     // cannot resume this download.
     let guard = guard.filter(|guard| (guard.risks_version_change)(&PullError::Poisoned));
     let (head, whole_body) = response.into_parts();
@@ -419,12 +420,12 @@ async fn verify_response(
         first_chunk => first_chunk.ok().flatten(),
     };
     let mut whole_body = body::streamed(stream::iter(first_chunk).chain(chunks), length);
-    let any_version_name = guard.map(|guard| guard.all_versions_key);
-    for name in task_to_report.into_iter().chain(any_version_name) {
+    let all_versions_key = guard.map(|guard| guard.all_versions_key);
+    for key in task_to_report.into_iter().chain(all_versions_key) {
         let blobs = services.blobs.clone();
         whole_body = body::reporting_errors(whole_body, move |error, sent_bytes| {
             let evidence = Evidence::wrong_bytes_sent_up_to(sent_bytes);
-            is_digest_mismatch(error).then(|| blobs.clone().report_wrong_bytes(name, evidence))
+            is_digest_mismatch(error).then(|| blobs.clone().report_wrong_bytes(key, evidence))
         });
     }
     Ok(Response::from_parts(head, whole_body))
@@ -445,11 +446,11 @@ async fn check_resumption(
     // A client that sends `If-Range` checks the version itself.
     let checks_version = content.upstream_request.headers.contains_key(IF_RANGE);
     let guard = content.version_guard.as_ref().filter(|_| !checks_version);
-    let any_version_name = guard.map(|guard| guard.all_versions_key);
-    for name in any_version_name.into_iter().chain(content.task) {
+    let all_versions_key = guard.map(|guard| guard.all_versions_key);
+    for key in all_versions_key.into_iter().chain(content.task) {
         let checked = services
             .blobs
-            .check_resumption(name, length, content.intent, range);
+            .check_resumption(key, length, content.intent, range);
         checked.await.map_err(|_| Refusal::UnsafeResume)?;
     }
     Ok(())
@@ -465,6 +466,7 @@ pub(crate) fn resolve_ranges(
         RangeRequest::One(spec) => spec.within(length).map(|range| vec![range]).ok_or(past_end),
         RangeRequest::Several(specs) => range::resolve(specs, length).ok_or(past_end),
         RangeRequest::Invalid => Err(Refusal::RangeSyntax),
+        // `Unsupported` is `bytes=-0`, or several `Range` headers.
         RangeRequest::Whole | RangeRequest::Unsupported | RangeRequest::TooMany => Ok(Vec::new()),
     }
 }

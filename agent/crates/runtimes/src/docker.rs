@@ -45,7 +45,8 @@ pub(super) fn plan(setup: &RuntimeSetup<'_>) -> anyhow::Result<RuntimePlan> {
         .filter(|host| !lists_host(&plain_http, host) || is_intercepted(config, host))
         .cloned()
         .collect();
-    if config.hijack.identity.is_none() && !over_tls.is_empty() {
+    let interception_ca = &config.hijack.identity;
+    if interception_ca.is_none() && !over_tls.is_empty() {
         bail!(
             "docker's images can be shared only if the agent intercepts docker's TLS connections. \
              Create a CA with `darter gen-ca`, and set hijack in the agent's configuration"
@@ -62,13 +63,15 @@ pub(super) fn plan(setup: &RuntimeSetup<'_>) -> anyhow::Result<RuntimePlan> {
         daemon_json_proxy(&daemon_json, "https-proxy").as_ref(),
     )?;
     if let Some(no_proxy) = daemon_json_proxy(&daemon_json, "no-proxy") {
+        // The command later tests that docker pulls through the agent. That fails for the
+        // registries that this list covers.
         let cause = proxy::cause_from_no_proxy_list(setup, DAEMON_JSON, &no_proxy.value);
         plan.likely_test_failure_causes.extend(cause);
     }
     let http_proxy_lines = http_proxy_lines(setup, &unit, &daemon_json, &plain_http, &mut plan);
     proxy::add_drop_in(setup, SERVICE, &unit, &http_proxy_lines, &mut plan)?;
-    if let Some(identity) = &config.hijack.identity {
-        let certificate = read_certificate(&identity.cert_file)?;
+    if let Some(ca) = interception_ca {
+        let certificate = read_certificate(&ca.cert_file)?;
         for directory_name in proxy::folder_names_needing_ca(config, &registries) {
             trust_agent_ca(root, &directory_name, config, &certificate, &mut plan)?;
         }
@@ -225,8 +228,8 @@ fn trust_agent_ca(
     plan: &mut RuntimePlan,
 ) -> anyhow::Result<()> {
     let certs_dir = Path::new(CERTS_DIR);
-    let no_fallback_folders = &[];
-    let hosts = HostsConfig::find(root, certs_dir, no_fallback_folders, name)?;
+    let further_certs_dirs = &[];
+    let hosts = HostsConfig::find(root, certs_dir, further_certs_dirs, name)?;
     let cert_path = certs_dir.join(name).join(AGENT_CERT_FILE);
     plan.files.push(DesiredFile::wholly_owned(
         &cert_path,

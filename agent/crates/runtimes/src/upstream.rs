@@ -6,7 +6,8 @@
 //! mirror, the agent is added to the file only if `registries.HOST.via` in the agent's
 //! configuration names that mirror, so that the agent pulls from there too.
 //!
-//! An empty URL in the list of hosts stands for the registry itself (see `hosts_in_order`).
+//! If the file sets no `server`, the last host has an empty URL. It stands for the registry itself,
+//! to which containerd then gives all capabilities, whatever the file lists.
 
 use std::path::Path;
 
@@ -32,8 +33,8 @@ pub(super) struct UpstreamHost {
     pub(super) headers: Option<InlineTable>,
     /// Whether the host is the operator's mirror rather than the registry.
     pub(super) is_operator_mirror: bool,
-    /// Whether the client, containerd, never falls back to the registry itself to resolve a tag,
-    /// even if all mirrors fail.
+    /// Whether the host is the operator's mirror, and containerd never falls back to the registry
+    /// itself to resolve a tag, even if all mirrors fail.
     pub(super) client_has_no_fallback: bool,
     /// Messages for the operator about the settings of the replaced host that the agent does not
     /// support.

@@ -3,8 +3,8 @@
 //! The variables follow curl: `https_proxy`, `http_proxy`, `all_proxy` as the fallback, and
 //! `no_proxy`. All but `http_proxy` may also be in upper case. Two details follow Docker and
 //! containerd, which usually run with the same proxy variables as the agent: a proxy's default port
-//! is 80 for HTTP and 443 for HTTPS, and `no_proxy` may include ports. A variable that is set but
-//! empty means no proxy, and does not fall back to `all_proxy`.
+//! is that of its own URL's scheme (80 or 443), and `no_proxy` may include ports. A variable that
+//! is set but empty means no proxy, and does not fall back to `all_proxy`.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 

@@ -40,6 +40,10 @@ const NOTICE_PIECES_MAX: usize = 64;
 /// The `member_count` with which `notify` sends a notice to every member.
 const ALL_MEMBERS: usize = usize::MAX;
 
+/// Takes the place of the offset in the question whether a resumption is refused. It is then
+/// refused at any offset, but only within `damage_log::CLOSED_RANGE_REFUSAL_TTL` of the damage.
+const ONLY_IF_RECENT: Option<u64> = None;
+
 /// How long a member has to reply to a notice. A silent member must not hold up the client.
 const REPLY_TIMEOUT: Duration = times::BACKOFF;
 
@@ -88,13 +92,12 @@ impl WrongCopy {
     /// Lists all pieces of a copy, since a mismatch of the whole blob's digest does not tell which
     /// piece is wrong. Blocking.
     pub(in crate::pull) fn of_blob(copy: &Blob) -> Self {
-        // There is one statement per stored piece. It has the piece's index and proof, and the
-        // proof includes the piece's digest.
-        let statements = copy.signed_piece_statements().into_iter();
+        // Each stored piece has a proof, which includes the piece's digest.
+        let signed_pieces = copy.signed_piece_statements().into_iter();
         Self {
             task: *copy.task(),
-            pieces: statements
-                .map(|statement| (statement.piece, statement.proof.digest))
+            pieces: signed_pieces
+                .map(|signed| (signed.piece, signed.proof.digest))
                 .collect(),
         }
     }
@@ -192,20 +195,16 @@ pub async fn check_resumption(
             .refuses_resumption(task, offset, clock::now())
     };
     // Only a range that reaches the end of the file may resume a download. It is `OpenEnded` if the
-    // client has named no last byte. Otherwise it is `Closed` if it is too long for an archive's
-    // table of contents, or if the client is known to resume that way. The rest are `ShortFinal`.
-    //
-    // With `None` as the offset, the two closures refuse only during a short first part of the
-    // usual time (`damage_log::CLOSED_RANGE_REFUSAL_TTL`). That is the rule for a `Closed`, because
-    // it may also be the last request of a new download that goes range by range.
+    // client has named no last byte. Otherwise it is `Closed` if it is long, or if the client is
+    // known to resume that way. The rest are `ShortFinal`.
     let is_refused = match Resumption::classify(intent, range, length, pulls.sizes()) {
         Some(Resumption::OpenEnded) => homes_refuse(Some(range.start)).await,
-        Some(Resumption::Closed) => homes_refuse(None).await,
-        // Most such ranges read an archive's table of contents, and must not wait for other
-        // members. So only this node's record is consulted. The first call checks that the record
-        // is recent, and the second that it covers the offset.
+        // This may also be the last request of a new download that goes range by range.
+        Some(Resumption::Closed) => homes_refuse(ONLY_IF_RECENT).await,
+        // Most such ranges read the table of contents at the end of an archive, such as a ZIP file,
+        // and must not wait for other members. So only this node's record is consulted.
         Some(Resumption::ShortFinal) => {
-            this_node_refuses(None) && this_node_refuses(Some(range.start))
+            this_node_refuses(ONLY_IF_RECENT) && this_node_refuses(Some(range.start))
         }
         None => false,
     };
@@ -340,13 +339,13 @@ async fn has_wrong_copy(pulls: &Pulls, copy: &WrongCopy) -> bool {
     let Some(blob) = pulls.context.store.find(task) else {
         return false;
     };
-    // Without an offset, `refuses_resumption` is true only shortly after the damage was recorded.
     let has_recent_damage =
         pulls
             .integrity
             .damage_log
-            .refuses_resumption(*task, None, clock::now());
-    let has_digest = task.content().is_some();
+            .refuses_resumption(*task, ONLY_IF_RECENT, clock::now());
+    let expected_digest = task.content();
+    let has_digest = expected_digest.is_some();
     // For a file without a digest, recent damage may mean that its bytes did not match the checksum
     // that an S3 store sends with an object. A running pull may then be about to store one of the
     // wrong pieces, and without a digest no later check would catch that. So the copy counts as
