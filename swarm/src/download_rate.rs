@@ -21,7 +21,8 @@ pub(crate) struct DownloadRate {
     pub(crate) window_bytes_from_peers: u64,
     /// The bytes that upstreams have sent in this window.
     pub(crate) window_bytes_from_upstreams: u64,
-    /// Whether the node has waited for peers throughout the window.
+    /// Whether the node was waiting for peers at the last poll. If so, it was at every poll of this
+    /// window so far.
     is_waiting_for_peers: bool,
     was_last_window_slow: bool,
     /// The highest rate of any window, from peers and upstreams together. The node's link carries
@@ -67,8 +68,8 @@ impl DownloadRate {
             // Count the pieces in flight as received, since they may be almost complete.
             let peers_rate_max = rate(self.window_bytes_from_peers + in_flight_bytes.unwrap_or(0));
             // Two cases do not count as slow peers. A far longer window than usual shows that this
-            // process has stalled. A rate of zero means that the peers do not respond at all, and
-            // other timeouts handle that.
+            // process has stalled. A rate of zero means that no piece has arrived and none is in
+            // flight, and other timeouts handle that.
             let is_slow = has_waited_for_peers
                 && elapsed < 2 * WINDOW
                 && (1..slow_threshold).contains(&peers_rate_max);
@@ -113,7 +114,8 @@ mod tests {
             (0, 0, 0, 6, false),
             // This rate is above the fixed minimum.
             (12, 0, 1, 9, false),
-            // Once the link has carried 900 MB/s, less than a third of that is slow.
+            // Once the link has carried 900 MB/s, less than a third of that is slow, because
+            // `FAR_FASTER_FACTOR` is 3.
             (0, 900, 0, 1, false),
             (120, 0, 1, 5, true),
             (400, 0, 1, 4, false),

@@ -27,7 +27,7 @@ pub struct Pull {
     avoids_peers: bool,
     /// The number of sessions with each peer.
     session_counts: BTreeMap<NodeId, usize>,
-    /// Whether the home has told this node to gossip its progress.
+    /// Whether the home has told this node to gossip its progress, with `advertise` in a reply.
     should_gossip_progress: bool,
     /// The progress that was last gossiped, in quarters of the task's pieces.
     gossiped_quarters: Option<u8>,
@@ -216,6 +216,7 @@ impl Pull {
         now: Instant,
     ) -> bool {
         let peer_session_count = self.session_counts.get(&peer).copied().unwrap_or_default();
+        // The limit on neighbours also serves as the limit on all sessions together.
         let is_at_session_limit = peer_session_count >= SESSIONS_PER_PEER_MAX
             || self.session_counts.values().sum::<usize>() >= NEIGHBOURS_MAX;
         if self.avoids_peers || !self.is_geometry_compatible(offer.geometry) || is_at_session_limit

@@ -34,7 +34,8 @@ const SAVED_MEMBERS_MAX: usize = 32;
 const SAVE_INTERVAL_MIN: Duration = Duration::from_secs(2);
 
 /// Loads the members that an earlier agent has saved, as one more source of addresses at which to
-/// join the cluster. Discovery calls such addresses seeds, whatever the role of the member.
+/// join the cluster. Discovery calls such addresses seeds, whatever the role of the member. A
+/// damaged file is set aside under another name.
 pub(super) fn load(dir: &Path) -> Option<SeedSource> {
     let addresses: Vec<SeedAddress> = MEMBERS_FILE.read(dir, |_version, body| {
         let lines = str::from_utf8(body).ok()?.lines().take(SAVED_MEMBERS_MAX);
@@ -186,10 +187,8 @@ mod tests {
             }
         });
         waited.await.unwrap();
-        assert_eq!(
-            epoch::advance_and_save(dir.path()),
-            EPOCH_KNOWN_TO_CLUSTER + 1
-        );
+        let epoch_of_next_start = epoch::advance_and_save(dir.path());
+        assert_eq!(epoch_of_next_start, EPOCH_KNOWN_TO_CLUSTER + 1);
         drop(sender);
         saving.await.unwrap();
     }

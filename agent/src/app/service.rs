@@ -115,8 +115,7 @@ impl Service {
                     ),
                 },
                 _ = self.signals.hang_up.recv(), if self.stop_deadline.is_none() => {
-                    // SIGHUP asks for a reload. A failed reload has the same health check as a
-                    // failed hot restart.
+                    // SIGHUP asks for a reload.
                     self.replace_agent(Degradation::Successor).await?;
                 }
                 () = sleep_until(next_poll), if self.stop_deadline.is_none() => {
@@ -180,15 +179,15 @@ impl Service {
         let Some(watch) = &mut self.hold_watch else {
             return;
         };
-        let hold_status = &self.agent.admin.hold;
+        let hold = &self.agent.admin.hold;
         match watch.load_if_changed().await {
-            Some(Ok(file)) => {
-                // If this process restarts its agent, it does so from `setup`. That agent must not
-                // go back to the earlier entries of `hold`.
-                self.agent.setup.adopt_hold_entries(file);
-                hold_status.set_wanted_list(self.agent.setup.hold_list());
+            Some(Ok(changed_config)) => {
+                // `setup` has the configuration with which this process would restart its agent.
+                // That agent must not go back to the earlier entries of `hold`.
+                self.agent.setup.adopt_hold_entries(changed_config);
+                hold.set_wanted_list(self.agent.setup.hold_list());
             }
-            Some(Err(problems)) => hold_status.reject_list(&problems),
+            Some(Err(problems)) => hold.reject_list(&problems),
             None => {}
         }
     }
@@ -218,8 +217,9 @@ impl Service {
         let degradations = &self.agent.setup.degradations;
         match replaced {
             Ok(()) => {
-                degradations.clear_resolved_by(kind_if_failed);
-                if matches!(kind_if_failed, Degradation::CredentialReload) {
+                let reload_kind = kind_if_failed;
+                degradations.clear_resolved_by(reload_kind);
+                if matches!(reload_kind, Degradation::CredentialReload) {
                     tracing::info!(
                         "the certificates and secrets were read again: the new content is in force"
                     );
@@ -287,8 +287,8 @@ impl Service {
         }
         // If the successor has ended since, systemd restarts the service as after any crash.
         let _ = successor.send_step(Step::Retired).await;
-        // Cancelling `stopping` closes idle tunnels, so that they do not delay the exit.
-        let stopping = self.agent.proxy.transfers.stopping.clone();
+        // Cancelling this token closes idle tunnels, so that they do not delay the exit.
+        let stop_token = self.agent.proxy.transfers.stopping.clone();
         // `retired_agents` also tracks the agents that earlier reloads have replaced, while they
         // have clients. Its `close` stops none of them. It only allows `wait` to return once all of
         // them have finished.
@@ -297,7 +297,7 @@ impl Service {
         retired_agents.close();
         if self.stop_deadline.is_none() {
             tokio::select! {
-                () = self.signals.wait_for_stop() => stopping.cancel(),
+                () = self.signals.wait_for_stop() => stop_token.cancel(),
                 () = retired_agents.wait() => {}
             }
         }
@@ -310,8 +310,9 @@ impl Service {
         self.hot_restart_socket.close();
         // If the successor has ended since, `Standby::wait_until_no_successor` notices that.
         let _ = successor.send_step(Step::Retired).await;
+        // The standby keeps only the listeners that the successor uses too.
         let mut standby = Standby::new(&self.agent, &successor.receive_listener_addresses().await);
-        let stopping = self.agent.proxy.transfers.stopping.clone();
+        let stop_token = self.agent.proxy.transfers.stopping.clone();
         let retired_agents = self.agent.setup.retired_agents.clone();
         retired_agents.spawn(self.agent.retire());
         let is_told_to_stop = self.stop_deadline.is_some()
@@ -321,7 +322,7 @@ impl Service {
             };
         if is_told_to_stop {
             drop(standby);
-            stopping.cancel();
+            stop_token.cancel();
             retired_agents.close();
             retired_agents.wait().await;
             return Ok(None);
@@ -329,8 +330,8 @@ impl Service {
 
         // The successor may have applied changes of `hold`, which the new agent must keep.
         if let Some(watch) = &mut self.hold_watch {
-            if let Some(Ok(file)) = watch.load_if_changed().await {
-                standby.setup.adopt_hold_entries(file);
+            if let Some(Ok(changed_config)) = watch.load_if_changed().await {
+                standby.setup.adopt_hold_entries(changed_config);
             }
             // An invalid file was ignored just now. The next poll loads the file again, so that the
             // new agent reports its problems.

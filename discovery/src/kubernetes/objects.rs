@@ -9,8 +9,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
 /// Limit on addresses across all objects. It is enough for a Service of tens of thousands of pods,
-/// and takes a few MiB of memory. `SeedIndex`, in which the `SeedCollector` stores the addresses of
-/// all sources, keeps far fewer anyway.
+/// and takes a few MiB of memory. Far fewer are used to join the cluster anyway (see
+/// `index::SEEDS_PER_SOURCE_MAX`).
 pub(super) const ADDRESSES_MAX: usize = 65_536;
 
 /// The addresses of each object, by the object's name. Objects without addresses are not stored.

@@ -92,7 +92,7 @@ impl WallTime {
         Duration::from_micros(self.0.saturating_sub(earlier.0))
     }
 
-    /// Returns the time between `self` and `other`, whichever is first.
+    /// Returns the time between `self` and `other`. Their order does not matter.
     #[must_use]
     pub fn distance(self, other: Self) -> Duration {
         Duration::from_micros(self.0.abs_diff(other.0))

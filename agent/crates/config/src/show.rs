@@ -45,6 +45,7 @@ impl Config {
                     format!("{}:{line}:{column}", self.document.file_name)
                 }
                 ConfigLocation::Environment(variable) => variable,
+                // Only a key that is not set has no position.
                 ConfigLocation::NoPosition => "default".to_owned(),
             };
             let _ = writeln!(out, "{line:<COMMENT_COLUMN$} # {set_in}");

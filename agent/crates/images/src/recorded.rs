@@ -13,8 +13,9 @@ use crate::image::{ContentDescriptor, Image, ImageName};
 use crate::naming::ImageRecord;
 
 /// Returns a record for each tag and each manifest digest that has a fact. Only the repositories of
-/// trusted registries count, and of those only the ones whose name `is_wanted` accepts. Manifests
-/// that the registry has withdrawn are included, because a node may still have them.
+/// trusted registries count, and those that `record_shared_image` has recorded. `is_wanted` selects
+/// among them by name. Manifests that the registry has withdrawn are included, because a node may
+/// still have them.
 pub(crate) fn manifests(
     fact_store: &FactStore,
     is_wanted: impl Fn(&str) -> bool,
@@ -42,6 +43,7 @@ pub(crate) fn manifests(
                 };
                 Some(ImageRecord {
                     name: ImageName::new(registry, repository_path, &reference)?,
+                    // The last confirmation counts as the time at which the name got its target.
                     named_at: fact.confirmed_at.into(),
                     root: resolved.into(),
                 })
@@ -93,11 +95,11 @@ pub(crate) fn record_shared_image(fact_store: &FactStore, image: &Image) {
             None => record(Subject::Blob(digest), FactValue::Blob(digest, item.length)),
         }
     }
-    let top_manifest: Option<ResolvedTag> = image
+    let root_manifest: Option<ResolvedTag> = image
         .contents
         .first()
         .and_then(ContentDescriptor::to_resolved_tag);
-    if let Some((tag, manifest)) = image.name.tag().zip(top_manifest) {
+    if let Some((tag, manifest)) = image.name.tag().zip(root_manifest) {
         record(Subject::Tag(tag.to_owned()), FactValue::Manifest(manifest));
     }
 }

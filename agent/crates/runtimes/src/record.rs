@@ -38,7 +38,8 @@ struct FileRecord {
     /// Whether the file is a symbolic link, whose target is `after`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     link: bool,
-    /// The old permissions, if this command has narrowed them to put credentials into the file.
+    /// The old permissions, if this command has put credentials into an existing file, and has set
+    /// `SECRET_MODE` for that.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     mode: Option<u32>,
 }
@@ -346,6 +347,7 @@ fn restore(
     {
         match &entry.before {
             Some(before) => {
+                // `PUBLIC_MODE` applies only to a new file. An existing one keeps its permissions.
                 root.write(&entry.path, before, atomic_file::PUBLIC_MODE)?;
                 if let Some(mode) = entry.mode {
                     root.set_mode(&entry.path, mode)?;

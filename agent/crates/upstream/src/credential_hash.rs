@@ -1,7 +1,8 @@
 //! The hash that tells clients apart by their credentials.
 //!
 //! Cached grants, tokens and connections are looked up by it, and it goes into the hashes that name
-//! stored facts and files. `tests/registry/stored.rs` checks that its values do not change.
+//! stored facts and files. This crate's `tests/registry/stored.rs` checks that its values do not
+//! change.
 
 use std::fmt;
 
@@ -24,7 +25,8 @@ impl CredentialHash {
     /// keys in custom headers.
     #[must_use]
     pub fn new(headers: &HeaderMap, auth: &Auth) -> Self {
-        // `embed` writes the client certificate and the delegation into a copy of the headers.
+        // In the form in which a request is stored, the client certificate and the delegation are
+        // headers too.
         Self::of_headers(&stored_form::embed(headers, auth))
     }
 

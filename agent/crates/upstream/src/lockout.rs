@@ -4,6 +4,9 @@
 //! Registries lock an account after a few failed sign-ins. So if many requests need the password at
 //! once, one of them tries it first, as a *trial*. A password that the registry rejects is not sent
 //! again for a while. The password is *locked out* for that time.
+//!
+//! A request whose password is refused makes a *scope check*. It finds out whether the refusal
+//! applies to one repository or to the whole registry.
 
 use std::num::NonZeroUsize;
 use std::sync::Mutex;
@@ -30,8 +33,7 @@ const ACCEPTED_PASSWORD_TRIAL_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How long a request waits for another request's trial, if the registry has never accepted the
 /// password, or its API root (`/v2/`) has refused the password since. This timeout also bounds the
-/// wait for a *scope check*, which finds out whether a refusal applies to one repository or to the
-/// whole registry.
+/// wait for a scope check.
 const TRIAL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The repository name that stands for the API root, `/v2/`. A password that the root refuses is
@@ -64,9 +66,10 @@ impl Lockout {
 
     /// Waits for any trial of the password that is in progress. If the result is a guard, the
     /// caller's request is the next trial, and the others wait until the guard is dropped. `None`
-    /// means that the password has just been accepted, or that the wait has timed out. The caller
-    /// then goes on without holding up other requests. Whatever the result, the password may have
-    /// been locked out, so the caller must check [`Self::applies_to`] before it sends the password.
+    /// means that the password has just been accepted, or that the wait for the trial has timed
+    /// out. The caller then goes on without holding up other requests. Whatever the result, the
+    /// password may have been locked out, so the caller must check [`Self::applies_to`] before it
+    /// sends the password.
     pub(crate) async fn wait_to_try_password(&self) -> Option<MutexGuard<'_, ()>> {
         if self.was_just_accepted() {
             return None;

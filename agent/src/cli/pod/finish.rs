@@ -1,6 +1,7 @@
 //! `darter pod finish`, the last step of an uninstall. It waits for the DaemonSet that removes the
-//! agent from the runtimes' configuration, and reports the nodes that it has not cleaned. A node
-//! counts as *cleaned* once that DaemonSet's pod on it is ready.
+//! agent from the runtimes' configuration. A node counts as *cleaned* once that DaemonSet's pod on
+//! it is ready. If all nodes are cleaned in time, the command deletes the DaemonSet. Otherwise it
+//! reports the nodes that are not.
 //!
 //! Nodes that are not cleaned do not fail the uninstall. The agents are gone by then, and a runtime
 //! falls back to its registry.
@@ -85,6 +86,7 @@ fn report(pods: Result<Vec<Pod>, ApiError>) -> String {
     let nodes = pods.iter().map(|pod| {
         let cause = match &pod.state {
             PodState::Unscheduled | PodState::Unschedulable => "no room for a pod",
+            // `Assigned` means that the node's kubelet has not yet reported on the pod.
             PodState::Assigned | PodState::NodeLost => "the kubelet does not respond",
             PodState::Waiting(reason) | PodState::Failed(reason) => {
                 reason.trim_end_matches(['.', ' '])

@@ -16,10 +16,10 @@ pub struct TcpUnreachable(Mutex<BTreeSet<SocketAddr>>);
 
 impl TcpUnreachable {
     /// Lists a peer as unreachable after a failed probe, or takes it off the list. The transport
-    /// passes `true` when a probe has connected, and also when it gives up probing the peer.
-    pub fn record_attempt(&self, peer: SocketAddr, is_cleared: bool) {
+    /// sets `has_probing_ended` when a probe has connected, or when it gives up probing the peer.
+    pub fn record_attempt(&self, peer: SocketAddr, has_probing_ended: bool) {
         let mut unreachable = lock(&self.0);
-        if is_cleared {
+        if has_probing_ended {
             unreachable.remove(&peer);
         } else if unreachable.len() < ADDRESSES_MAX {
             unreachable.insert(peer);

@@ -1,6 +1,7 @@
 //! Caches the hub's description of a file at a commit, per client. The description is what the
-//! hub's response to a HEAD says about the file. If `HubFile::is_granted` is true, the description
-//! is also the client's grant, so a GET after a HEAD needs no second check with the hub.
+//! hub's response to a HEAD says about the file. The hub may describe a file to a client that it
+//! would not let download it, so a description is the client's grant only if `HubFile::is_granted`
+//! is true. A GET after a HEAD then needs no second check with the hub.
 //!
 //! This module also limits the background work that prepares commits for an outage.
 
@@ -79,20 +80,21 @@ impl HubGrants {
     }
 
     /// Caches a file's description for the credentials of `request`. The key has the request's URL
-    /// with the commit in place of any branch or tag.
+    /// with the commit in place of any branch or tag. Nothing is cached if the description is too
+    /// large, or if its headers name no commit.
     pub(super) fn insert(&self, request: &UpstreamRequest, file: &HubFile) {
         let url_bytes = request.url.to_string().len() + file.url.to_string().len();
         if fits_in_cache_entry(&file.headers, url_bytes)
             && let Some(url) = file_url::url_at_named_commit(&request.url, &file.headers)
         {
             let now = Instant::now();
-            let grant = CachedCheck {
+            let entry = CachedCheck {
                 value: file.clone(),
                 decided_at: now,
                 expires_at: now + GRANT_TTL,
             };
             let mut grants = lock(&self.files);
-            grants.insert((url, request.credential_hash()), grant);
+            grants.insert((url, request.credential_hash()), entry);
             if grants.is_full() {
                 tracing::debug!(target: LIMIT_REACHED_LOG_TARGET, "the table of hub grants is full");
             }
@@ -102,11 +104,13 @@ impl HubGrants {
     /// Starts to save a commit's metadata for an outage, unless that was recently done for the same
     /// credentials.
     pub(super) fn spawn_outage_preparation(&self, preparation: OutagePreparation) {
-        let repository = preparation.hub_facts.resource.repository_url_path.clone();
+        let requested_resource = &preparation.hub_facts.resource;
+        // A preparation's requests have no credentials other than those in their headers.
+        let credentials = CredentialHash::new(&preparation.headers, &Auth::default());
         let key = (
-            repository,
+            requested_resource.repository_url_path.clone(),
             preparation.commit.clone(),
-            CredentialHash::new(&preparation.headers, &Auth::default()),
+            credentials,
         );
         if !self.prepared.contains(&key) {
             let prepared = self.prepared.clone();

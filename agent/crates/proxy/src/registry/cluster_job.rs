@@ -38,13 +38,16 @@ impl ClusterJob {
     }
 
     /// Returns whether this node must do the work, because no member is known to have begun it in
-    /// the last `interval`. If this node must, the call also tells the homes of the job's tag that
-    /// the work has begun.
-    pub(super) async fn try_claim(&self, interval: Duration) -> bool {
+    /// the last `claim_age_max`. If this node must, the call also tells the homes of the job's tag
+    /// that the work has begun.
+    pub(super) async fn try_claim(&self, claim_age_max: Duration) -> bool {
         let TagQuery {
-            tag, accept_hash, ..
+            tag: tag_id,
+            accept_hash,
+            ..
         } = self.query;
-        let recent_result = self.homes.ask(tag, accept_hash, interval).await;
+        // While another member is claiming the job, this waits for that member's result.
+        let recent_result = self.homes.ask(tag_id, accept_hash, claim_age_max).await;
         if recent_result.is_some() {
             return false;
         }

@@ -149,8 +149,8 @@ struct Prover {
     /// The homes through which a [`ClusterJob`] chooses one node for each attempt. It does so by
     /// resolving a made-up tag.
     homes: Arc<dyn TagHomes>,
-    /// The blobs whose proof this node is working on, or whose attempt has recently ended with
-    /// [`Attempt::Done`].
+    /// The blobs whose proof this node is working on, or has recently finished with. A blob is
+    /// removed if its retries run out.
     attempted: Arc<Expiring<(Repository, Digest)>>,
     repository: Repository,
     /// The repository as facts name it.
@@ -259,8 +259,8 @@ impl Prover {
             .iter()
             .filter(|copy| copy.is_complete_locally)
             .peekable();
-        // `outside_repository` also lists the task that the digest alone names. For a trusted
-        // registry, that is the repository's own task.
+        // `outside_repository` always counts the task that the digest alone names as outside. For a
+        // trusted registry, however, that is the repository's own task.
         local_copies.peek().is_some()
             && local_copies.all(|copy| Some(copy.task) != self.own_task(content))
     }
@@ -282,6 +282,7 @@ impl Prover {
     ) -> Vec<ContentDescriptor> {
         let subjects = blobs.iter().map(|blob| Subject::possession(blob.digest));
         let subjects = subjects.collect();
+        // Another member may have recorded a proof by now.
         self.images.facts().fetch(&self.scope, subjects).await;
         let mut pending = Vec::new();
         for blob in blobs {
@@ -526,10 +527,10 @@ impl Prover {
     ) -> Result<(), PullError> {
         let task = self.own_task(content).ok_or(PullError::Refused)?;
         let mut whole_read = BlobRequest::whole(task, content.length, request);
-        // No client waits for an error status, so the read may wait for a failing registry as long
-        // as the pull does. The bytes are read only to be stored, so they must not become
-        // stream-only.
+        // No client waits for an error status. So the read is treated like one whose response has
+        // begun, which waits for a failing registry as long as the pull does.
         whole_read.is_response_committed = true;
+        // The bytes are read only to be stored, so they must not become stream-only.
         whole_read.intent.waits_for_slow_disk = true;
         let chunks = self.blobs.clone().open(whole_read).try_flatten_stream();
         let result = chunks.try_for_each(async |_| Ok(())).await;
