@@ -1,15 +1,15 @@
 //! Batches: consecutive pieces that travel on one turn.
 //!
-//! A *turn* is a sender's permission for one peer to download now. A *run*, which is one range
-//! request to an upstream, also reads its pieces in batches.
+//! A turn lets a peer download one piece, and the peer may extend that piece to a batch. A run also
+//! reads its pieces from the upstream in batches.
 //!
 //! On a fast link, a turn costs more CPU time than the bytes of a small piece. The piece layout
 //! cannot adapt to a link's speed, because all members must agree on it. So a receiver takes as
 //! many pieces at once as its peer delivers in
-//! [`Tuning::batch_time`](crate::tuning::Tuning::batch_time). A batch lies within an aligned group
-//! of pieces: the group's piece count is a power of two, and its first index is a multiple of that
-//! count, as with pieces 8 to 11. Members thus cut their batches at the same places, and the pieces
-//! of a batch stay together as they pass from member to member.
+//! [`Tuning::batch_time`](crate::tuning::Tuning::batch_time). `task::pick` keeps each batch within
+//! an aligned group of pieces: the group's piece count is a power of two, and its first index is a
+//! multiple of that count, as with pieces 8 to 11. Members thus cut their batches at the same
+//! places, and the pieces of a batch stay together as they pass from member to member.
 
 use std::time::Duration;
 
@@ -58,7 +58,7 @@ pub fn piece_count_max(geometry: &Geometry) -> u32 {
 /// A *part* is a slice of a large file that is shared as a task of its own. Piece sizes grow with a
 /// task's length, so a part has smaller pieces than the whole file would have, and needs more
 /// turns. Its piece size cannot change, because members of earlier releases rely on it. Instead,
-/// each of its batches is as large as one piece of the whole file would be.
+/// its batches should be at least as large as one piece of the whole file would be.
 pub(crate) fn piece_count_min_for_part(geometry: &Geometry, file_length: u64) -> u32 {
     let file_piece_bytes = PieceSizeRule::Auto.piece_size(file_length).bytes();
     allowed_piece_count(geometry, file_piece_bytes / geometry.piece_size().bytes())
@@ -98,7 +98,8 @@ pub(crate) fn trim(
 
 /// Returns the number of pieces for the next batch from a peer that has delivered `delivered_count`
 /// pieces in `duration`. At that rate, the next batch should take `target_duration`. The result is
-/// at most twice `previous_count`, which is this function's previous result for the peer.
+/// at most twice `previous_count`, which is this function's previous result for the peer. The
+/// delivered batch need not have had that many pieces.
 pub(crate) fn next_piece_count(
     previous_count: u32,
     delivered_count: u32,

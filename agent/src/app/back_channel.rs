@@ -119,8 +119,8 @@ async fn receive_fact(connection: UnixStream, facts: Arc<FactStore>) {
 /// Counts a retired agent as one running transfer until it closes `connection`, so that this agent
 /// does not stop before the retired one.
 async fn count_as_transfer(mut connection: UnixStream, transfers: Transfers) {
-    // A `TransferPurpose` is derived from a transfer's client and URL, and this transfer has
-    // neither.
+    // A `TransferPurpose` says which client's pull a transfer belongs to. This transfer belongs to
+    // none.
     let _transfer = transfers.begin(TransferPurpose::default());
     // The retired agent never writes to `connection`, so a read ends only when it closes.
     let closed = transfers
@@ -141,19 +141,19 @@ impl BackChannelSender {
     }
 
     /// Sends this retired agent's new facts, which arrive encoded in `facts`, to the current agent.
-    /// Returns when `facts` is closed or no successor is left.
+    /// Returns when `facts` is closed, or when no agent has the channel's receiving end.
     pub(super) async fn send_facts(self, mut facts: mpsc::Receiver<Vec<u8>>) {
         while let Some(encoded_fact) = facts.recv().await
             && let Ok(mut connection) = self.connect(KIND_FACT).await
         {
-            // If the successor is gone, the next `connect` fails and ends the loop.
+            // If the current agent is gone, the next `connect` fails and ends the loop.
             let _ = connection.write_all(&encoded_fact).await;
         }
     }
 
     /// Keeps the current agent from stopping while this retired agent runs this future. When the
-    /// current agent is told to stop, this marks the retired agent's `transfers` as stopping.
-    /// Reconnects if the current agent is replaced too. Never returns.
+    /// current agent is told to stop, this tells the retired agent to stop too, through
+    /// `transfers`. Reconnects if the current agent is replaced too. Never returns.
     pub(super) async fn keep_successor_waiting(&self, transfers: &Transfers) {
         while let Ok(mut connection) = self.connect(KIND_PRESENCE).await {
             while connection.read_u8().await.is_ok() {
@@ -163,7 +163,7 @@ impl BackChannelSender {
         std::future::pending().await
     }
 
-    /// Waits until no successor is left, which means that no agent has the receiving end.
+    /// Waits until no agent has the receiving end: the successor and all later agents are gone.
     pub(super) async fn wait_until_no_successor(&self) {
         // Nothing is ever sent to this end, so it becomes readable only when the other end closes.
         let read = || self.0.try_read(&mut [0]);

@@ -13,8 +13,8 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// What every path of a revision contains, whichever directory the host has the folders in. It is
-/// followed by `ENTRY/revisions/ID`.
+/// The path of every revision contains this text, followed by `ENTRY/revisions/ID`. What precedes
+/// it depends on the host.
 const ENTRIES_PATH_MARKER: &str = "/.darter/entries/";
 
 /// What the mount point of every volume of a pod contains.
@@ -58,10 +58,10 @@ impl MountTableSource {
         // OpenShift. The file must also have the format of `mountinfo`, whose lines contain " - ".
         // The format of /proc/mounts does not say which directory of a file system is mounted.
         let is_mountinfo = table.lines().all(|line| line.contains(" - "));
-        let shows_claims = table.contains(POD_VOLUME_PATH_MARKER) && is_mountinfo;
+        let shows_pod_volumes = table.contains(POD_VOLUME_PATH_MARKER) && is_mountinfo;
         Mounts {
             revisions: mounted_revisions(&table),
-            coverage: if shows_claims {
+            coverage: if shows_pod_volumes {
                 MountCoverage::Claims
             } else {
                 MountCoverage::Nothing
@@ -129,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_table_with_the_kubelets_mounts_shows_claims() {
+    fn only_a_table_with_the_kubelets_mounts_covers_volume_claims() {
         let token = "/var/lib/kubelet/pods/1/volumes/kubernetes.io~projected/token";
         for (text, expected) in [
             (

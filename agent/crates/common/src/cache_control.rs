@@ -5,10 +5,11 @@ use http::header::{CACHE_CONTROL, PRAGMA};
 
 use crate::headers::list_elements;
 
-/// darter's own directive for requests. `darter node configure` can make containerd send it. If the
-/// pull-through cache (`via`) that the agent asks fails, a client such as containerd normally
-/// *falls back*: it asks the original registry itself. The directive says that this client will not
-/// do so. The agent then serves a stale response instead of failing the request.
+/// darter's own directive for requests. If the pull-through cache (`via`) that the agent asks
+/// fails, a client normally *falls back*: it asks the original registry itself. The directive says
+/// that this client will not do so. The agent then serves a stale response instead of failing the
+/// request. `darter node configure` makes containerd send the directive if containerd's
+/// `hosts.toml` rules out the fallback.
 ///
 /// This is a directive because caches and earlier releases ignore unknown directives. A new header
 /// would not do, because an agent of an earlier release would treat that unknown header as a
@@ -18,9 +19,10 @@ pub const NO_FALLBACK_DIRECTIVE: &str = "darter-no-fallback";
 /// What a request or a response allows a shared cache, such as the agent, to do.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct CacheControl {
-    /// The plain directive `no-cache`. In a request, it means that a stored response must not be
-    /// used, not even after revalidation. That is stricter than RFC 9111, so that a client can make
-    /// the agent fetch a damaged file anew. In a response, it only implies `needs_revalidation`.
+    /// The directive `no-cache`, without a value. In a request, it means that a stored response
+    /// must not be used, not even after revalidation. That is stricter than RFC 9111, so that a
+    /// client can make the agent fetch a damaged file anew. In a response, it only implies
+    /// `needs_revalidation`.
     pub no_cache: bool,
     /// A stored response may only be used after the upstream has revalidated it.
     pub needs_revalidation: bool,
@@ -68,7 +70,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_plain_no_cache_directive_forbids_a_stored_response() {
+    fn only_a_no_cache_directive_without_a_value_forbids_a_stored_response() {
         for (name, value, no_cache, needs_revalidation) in [
             (CACHE_CONTROL, "max-age=0, No-Cache", true, true),
             (CACHE_CONTROL, "max-age=0", false, true),

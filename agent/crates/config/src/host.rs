@@ -1,4 +1,5 @@
-//! This host's name and addresses.
+//! This host's name and addresses. Its *outward* address is the one at which other hosts probably
+//! reach it.
 
 use std::net::{IpAddr, UdpSocket};
 
@@ -33,7 +34,6 @@ mod tests {
         assert!(!has_address(Ipv4Addr::new(203, 0, 113, 7).into()));
     }
 
-    /// The outward address is the one at which other hosts probably reach this host.
     #[test]
     fn the_host_has_a_name_and_its_outward_address_is_local() {
         assert!(!name().is_empty());

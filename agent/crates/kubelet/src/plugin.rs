@@ -1,5 +1,6 @@
-//! Runs a credential provider's program, which the kubelet calls a plugin, once: the request goes
-//! to its standard input, and the response comes from its standard output.
+//! Runs a *plugin*, which is the kubelet's term for a credential provider's program. Each run
+//! answers one request: the request goes to the program's standard input, and the response comes
+//! from its standard output.
 
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
@@ -53,7 +54,7 @@ pub(crate) struct Plugin {
 /// A provider's checked response.
 #[derive(Debug)]
 pub(crate) struct PluginResponse {
-    /// The passwords, each with the pattern of the images for which it is meant.
+    /// The credentials, each with the pattern of the images for which it is meant.
     pub(crate) keyring: Keyring,
     pub(crate) scope: CacheScope,
     pub(crate) cache_duration: Duration,
@@ -254,10 +255,11 @@ fn last_message(messages: &[u8]) -> Option<String> {
         masked += if is_token { "[redacted]" } else { word };
         masked += &word_and_separator[word.len()..];
     }
-    Some(format!(" ({:.MESSAGE_CHARS_MAX$})", sanitized(&masked)))
+    let printable = sanitized(&masked);
+    Some(format!(" ({printable:.MESSAGE_CHARS_MAX$})"))
 }
 
-/// Parses a duration as Go prints it, such as `11h59m59.5s`. A negative one is malformed.
+/// Parses a duration as Go prints it, such as `11h59m59.5s`. It cannot parse a negative one.
 pub(crate) fn parse_duration(text: &str) -> Option<Duration> {
     humantime::parse_duration(text).ok()
 }

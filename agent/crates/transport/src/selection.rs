@@ -16,7 +16,7 @@ pub enum TransportMode {
     /// Pieces use TCP if it is reachable. Everything else uses QUIC.
     #[default]
     Auto,
-    /// Everything uses QUIC, and there is no TCP listener.
+    /// Everything uses QUIC, and there is no TCP listener, not even for tunnels.
     Quic,
     /// Everything uses TCP if it is reachable.
     Tcp,
@@ -25,7 +25,8 @@ pub enum TransportMode {
 /// What a stream will carry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum TrafficClass {
-    /// Small messages, such as calls and sessions, and also blobs as small as a manifest.
+    /// Small messages, such as calls and sessions, and also blobs of up to 16 KiB, such as
+    /// manifests.
     Control,
     /// The pieces of all larger blobs.
     Bulk,

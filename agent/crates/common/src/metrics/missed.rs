@@ -138,7 +138,8 @@ impl fmt::Display for MissReason {
 pub struct RequestedItem {
     /// The host, such as `registry.example.org` or `10.0.0.1:5000`.
     pub host: String,
-    /// The image or file with its host; empty if it is neither.
+    /// The name of the image or file, such as `registry.example.org/app:1`. It is empty if the
+    /// request is for neither.
     pub name: String,
     /// Whether the request was for a registry's API or its token service. A client that has
     /// rejected the agent's certificate has sent no request, and is assumed to want an image.
@@ -175,8 +176,8 @@ pub struct MissRecord {
     pub is_resolved: bool,
     circumstance: Circumstance,
     /// Whether the failures are attributed to an outage of the host, which the operator of this
-    /// node cannot fix. That is assumed for withheld stale responses, unless the host turns out to
-    /// work for other members.
+    /// node cannot fix. That is assumed under `Circumstance::StaleResponseWithheld`, unless the
+    /// host turns out to work for other members.
     is_excused: bool,
     /// The bytes of the responses, which [`BypassCounter`] adds while they are streamed.
     bypassed_bytes: Arc<AtomicU64>,
@@ -249,12 +250,12 @@ impl MissRecord {
     /// Returns whether the operator needs to fix something. Only requests to registries count. Many
     /// other files are not meant to be shared.
     ///
-    /// `cache_fits_any_blob` says whether a blob of any size can pass through the cache, in parts
-    /// if need be. If not, a bypass (`Uncached`) stays a problem even after the swarm has served
-    /// another layer, because a larger layer may still not fit.
+    /// `cache_fits_every_blob` says whether even the largest blob can pass through the cache, in
+    /// parts if need be. If not, a bypass (`Uncached`) stays a problem even after the swarm has
+    /// served another layer, because a larger layer may still not fit.
     #[must_use]
-    pub fn is_problem(&self, cache_fits_any_blob: bool) -> bool {
-        let is_over = self.is_resolved && (cache_fits_any_blob || !self.reason.is_bypass());
+    pub fn is_problem(&self, cache_fits_every_blob: bool) -> bool {
+        let is_over = self.is_resolved && (cache_fits_every_blob || !self.reason.is_bypass());
         self.reason.is_problem() && self.item.is_registry_request && !is_over && !self.is_excused
     }
 }
@@ -269,8 +270,8 @@ pub struct MissLog {
     /// The requests for which a registry has demanded credentials, for `darter why`.
     pub challenges: ChallengeLog,
     counts_by_reason: Family<MissLabel, Counter>,
-    /// The registries at which a client has failed to sign in, with the agent as their mirror. The
-    /// health check `clients` reports them.
+    /// The challenges that the agent has relayed as a mirror, and that no successful request has
+    /// followed. They reveal clients that cannot sign in through a mirror, for `darter status`.
     pub mirror_challenges: MirrorChallenges,
 }
 
@@ -554,24 +555,23 @@ mod tests {
     #[test]
     fn a_problem_lasts_until_a_request_to_its_host_succeeds() {
         let misses = MissLog::default();
-        let cache_fits_any_blob = true;
-        let layer_from_swarm = true;
-        let other_request = false;
+        let cache_fits_every_blob = true;
         let problems = || -> Vec<_> {
             let records = misses
                 .records()
                 .into_iter()
-                .filter(|record| record.is_problem(cache_fits_any_blob));
+                .filter(|record| record.is_problem(cache_fits_every_blob));
             records.map(|record| record.reason).collect()
         };
         for reason in [MissReason::Failed, MissReason::Uncached] {
             misses.record_miss(&image("a", "x:1"), reason, "");
         }
-        misses.record_success("b", layer_from_swarm);
+        let is_layer_from_swarm = true;
+        misses.record_success("b", is_layer_from_swarm);
         assert_eq!(problems(), [MissReason::Uncached, MissReason::Failed]);
-        misses.record_success("a", other_request);
+        misses.record_success("a", !is_layer_from_swarm);
         assert_eq!(problems(), [MissReason::Uncached]);
-        misses.record_success("a", layer_from_swarm);
+        misses.record_success("a", is_layer_from_swarm);
         misses.record_miss(&image("a", "x:1"), MissReason::Failed, "");
         assert_eq!(problems(), [MissReason::Failed]);
     }

@@ -139,8 +139,8 @@ impl AloneWarning {
     pub(super) fn record_alone(&mut self, now: Instant) {
         if self.since.is_none() {
             self.since = Some(now);
-            // `max` keeps the backoff of a recent warning, so a node that keeps losing and finding
-            // its peers does not flood the log.
+            // After a recent warning, `max` keeps the later time that is already scheduled. So a
+            // node that keeps losing and finding its peers does not flood the log.
             self.warn_at = self.warn_at.max(now + WARN_AFTER);
             self.repeat_interval = REPEAT_INTERVAL_MIN;
         }

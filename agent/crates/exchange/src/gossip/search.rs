@@ -62,9 +62,9 @@ type FindingSender = mpsc::Sender<SearchProgress>;
 /// Searches for holders.
 pub(crate) struct HolderSearch {
     view: Arc<AgentView>,
-    /// The members that did not respond in time when a search last asked them. A search still asks
-    /// them, but reports [`SearchProgress::ResponsiveMembersAnswered`] as soon as all other members
-    /// have answered.
+    /// The members that failed or were late to respond when a search last asked them. A search
+    /// still asks them, but reports [`SearchProgress::ResponsiveMembersAnswered`] as soon as all
+    /// other members have answered.
     silent: Mutex<BTreeSet<NodeId>>,
 }
 
@@ -76,21 +76,21 @@ impl HolderSearch {
         })
     }
 
-    /// Asks all members but `caller`, which is the member that needs the holders. This node's own
-    /// pieces are reported even if this node is `caller`. The stream ends with
+    /// Asks all members but `requester`, which is the member that needs the holders. This node's
+    /// own pieces are reported even if this node is `requester`. The stream ends with
     /// [`SearchProgress::Over`], and dropping it ends the search.
     pub(crate) fn find(
         self: &Arc<Self>,
         task: TaskId,
-        caller: NodeId,
+        requester: NodeId,
     ) -> BoxStream<'static, SearchProgress> {
         let roster = self.view.gossip().map(|gossip| gossip.current_roster());
         let members = roster.iter().flat_map(|roster| roster.other_members.keys());
         let (silent, responsive): (Vec<_>, Vec<_>) = {
             let mut silent = lock(&self.silent);
-            // This forgets the members that have left.
-            silent.retain(|member| self.view.transport_to(*member).is_some());
-            let asked = members.copied().filter(|member| *member != caller);
+            let is_still_member = |id: &NodeId| self.view.transport_to(*id).is_some();
+            silent.retain(is_still_member);
+            let asked = members.copied().filter(|member| *member != requester);
             asked.partition(|member| silent.contains(member))
         };
         let findings = self.spawn(|this, findings| async move {
@@ -189,8 +189,8 @@ impl HolderSearch {
             }
             sleep(VERIFYING_POLL_INTERVAL).await;
         }
-        let stored = self.view.store.peek(&task);
-        if let Some((geometry, have)) = stored.filter(|(_, have)| !have.is_empty()) {
+        let geometry_and_pieces = self.view.store.peek(&task);
+        if let Some((geometry, have)) = geometry_and_pieces.filter(|(_, have)| !have.is_empty()) {
             let holder = Holder {
                 member: self.view.me,
                 geometry,
@@ -236,17 +236,17 @@ impl HolderSearch {
     async fn ask_one(&self, task: TaskId, member: NodeId, findings: &FindingSender) {
         if let Err(error) = self.ask(task, member, Vec::new(), findings).await {
             tracing::debug!(%task, %member, %error, "a member did not answer a search");
-            // `LimitReached` means that this node has run out of connections, which is not the
-            // member's fault.
+            // `LimitReached` means that this node or the member has run out of connections or
+            // streams. That is no sign that the member is silent.
             if !matches!(error, NetError::LimitReached) {
                 lock(&self.silent).insert(member);
             }
         }
     }
 
-    /// Asks `member` for its pieces, and has it relay the request to `relay_to`. Returns `false` if
-    /// `member`'s release does not support searches. If `member` has left the cluster, nobody is
-    /// asked, and the result is `true` only if `relay_to` is empty.
+    /// Asks `member` for its pieces, and has it relay the request to `relay_to`. Returns whether
+    /// nobody is left to ask. That is `false` if `member`'s release does not support searches, or
+    /// if `member` has left the cluster and `relay_to` is not empty.
     async fn ask(
         &self,
         task: TaskId,

@@ -44,7 +44,7 @@ const WAITING_GRANTS_MAX: usize = 64;
 const WAITING_REFUSALS_MAX: usize = 16384;
 
 /// How long a client waits for the slow hash of its credentials, which queues behind other hashes.
-/// After this time, the client is treated as anonymous.
+/// After this time, its request goes on as if the credentials had no grants.
 const HASH_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The number of blobs and manifests whose parent, the manifest or index that lists them, is
@@ -74,7 +74,7 @@ pub(crate) struct StaleTerms {
 /// The decision on whether a client may have a registry's content in an outage.
 pub(crate) enum StaleAccess {
     /// The client may have the content. The fact is the registry's last description of that
-    /// content. Every repository has the empty blob, so that blob gets a `Fact` without a value.
+    /// content. Every repository has the blob of zero bytes, which gets a `Fact` without a value.
     Granted(Fact),
     /// The outage policy (`when_registry_down`) does not give the content to this client.
     Denied,
@@ -218,8 +218,8 @@ impl OutageGrants {
         let facts = self.facts.clone();
         let scope = repository.fact_scope();
         let record = move |names: Vec<GranteeName>| {
-            // No new grant is recorded under a *retired* cluster secret, which is one that has been
-            // removed from this agent's configuration.
+            // The fact store also has the keys of secrets that have been removed from this agent's
+            // configuration. Those *retired* secrets serve only to find and revoke earlier grants.
             for name in names.iter().filter(|name| !name.is_secret_retired) {
                 let grantee = name.in_repository;
                 if class.as_deref() != Some(MANIFESTS_ONLY_CLASS) {
@@ -340,7 +340,8 @@ impl OutageGrants {
 
     /// Fetches the relevant facts from the cluster, and decides whether a client may have a
     /// registry's content with `digest`. `subject` is the key of the fact which says that the
-    /// repository has the content. It is `None` for the empty blob, which every repository has.
+    /// repository has the content. It is `None` for the blob of zero bytes, which every repository
+    /// has.
     pub(crate) async fn check_stale_access(
         &self,
         repository: &Repository,
@@ -410,7 +411,8 @@ impl OutageGrants {
         }
     }
 
-    /// Returns whether the upstream's last response to `identity` was a grant, however old.
+    /// Returns whether the upstream's last response to `identity` about `repository` was a grant,
+    /// however old.
     pub(crate) async fn was_last_response_a_grant(
         &self,
         repository: &Repository,

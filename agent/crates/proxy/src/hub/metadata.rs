@@ -42,13 +42,13 @@ pub(super) struct HubFile {
     pub(super) length: u64,
     /// The file's SHA-256, if it is known.
     pub(super) digest: Option<Digest>,
-    /// Whether `url` names a commit, and not a branch or tag that can move (see `file_url`).
+    /// Whether `url` has the commit that the hub has named, so that its content cannot change.
     pub(super) is_at_commit: bool,
     /// Whether the hub redirects to another server, its storage, for the file's bytes.
     pub(super) redirects_to_storage: bool,
-    /// Whether the client may read the file without a further check. The hub may describe a file to
-    /// a client that it would not let download it, so a `HubFile` alone gives no access to the
-    /// cached bytes.
+    /// Whether the agent may serve the file's bytes to the client. If not, it first requests the
+    /// file's first byte with the client's credentials, because the hub may describe a file to a
+    /// client that it would not let download it.
     pub(super) is_granted: bool,
     /// The response headers for the client.
     pub(super) headers: HeaderMap,

@@ -31,8 +31,8 @@ pub struct MirrorSettings {
     /// replaces the `/v2` at the start of a request's path: with `https://cache.example/v2/hub`,
     /// `/v2/a/tags/list` becomes `/v2/hub/a/tags/list`.
     pub via: Vec<(HostPattern, Uri)>,
-    /// The names that a loopback client may send in `Host`. Others are refused, to prevent DNS
-    /// rebinding.
+    /// The names that a loopback client may send in `Host`, besides an IP address. Other names are
+    /// refused, because a local browser would send them after DNS rebinding.
     pub accepted_host_names: HostNames,
 }
 
@@ -48,7 +48,7 @@ pub(crate) fn api_server(registry: Server) -> Result<Server, ServerError> {
 
 /// A pull-through cache: a registry that is asked in place of another.
 #[derive(Debug)]
-struct ViaRegistry {
+struct PullThroughCache {
     /// The registry in whose place it is asked.
     replaced_registry: HostPattern,
     /// The pull-through cache's own server.
@@ -63,13 +63,13 @@ pub(crate) struct Mirror {
     /// The registry for requests that name none.
     remote: Option<Server>,
     is_remote_explicit: bool,
-    via: Vec<ViaRegistry>,
+    via: Vec<PullThroughCache>,
 }
 
 /// A request to a mirrored registry.
 #[derive(Debug)]
 pub(super) struct MirroredRequest {
-    /// The registry that the client has named.
+    /// The registry that the client means, whether `ns`, the port or `remote` has named it.
     pub(super) named_server: Server,
     /// The request's URL at `named_server`, without the `ns` parameter.
     pub(super) named_url: Uri,
@@ -84,7 +84,7 @@ impl Mirror {
     /// Validates the settings.
     pub(super) fn new(settings: &MirrorSettings) -> Result<Self, ServerError> {
         let via = settings.via.iter().map(|(replaced_registry, url)| {
-            Ok(ViaRegistry {
+            Ok(PullThroughCache {
                 replaced_registry: replaced_registry.clone(),
                 server: api_server(Server::from_url(url)?)?,
                 base_path: url.path().trim_end_matches('/').to_owned(),
@@ -186,8 +186,8 @@ impl Mirror {
         Some((via.server.url(&path)?, link_map(&via.base_path)))
     }
 
-    /// Returns the name by which the pull-through cache in front of `named` knows that registry, if
-    /// there is such a cache.
+    /// Returns the `ns` value that stands for `named` at the pull-through cache in front of it, if
+    /// there is such a cache. A cache that serves several registries under one URL needs it.
     pub(super) fn pull_through_namespace(&self, named: &Server) -> Option<PullThroughNamespace> {
         let named_via = self
             .via
@@ -199,7 +199,7 @@ impl Mirror {
             .ok()?
             .image_name_host();
         let is_other_registry =
-            |via: &ViaRegistry| via.replaced_registry.host.image_name_host() != name;
+            |via: &PullThroughCache| via.replaced_registry.host.image_name_host() != name;
         let mut with_same_url = self
             .via
             .iter()

@@ -33,7 +33,7 @@ pub(super) struct TransferMeter {
     done_bytes: AtomicU64,
     /// The file's length, or 0 if it is unknown.
     file_length_bytes: AtomicU64,
-    /// The number of calls of [`Self::reset`]. After each, the display sets up its bar again.
+    /// The number of calls of [`Self::reset`].
     resets: AtomicU32,
     /// Whether a later `darter get` could resume the download.
     resumable: AtomicBool,
@@ -60,7 +60,8 @@ pub(super) struct AgentPullReport {
     /// The bytes from peers.
     pub(super) from_peers: u64,
     /// The bytes from the upstream.
-    pub(super) from_source: u64,
+    #[serde(rename = "from_source")]
+    pub(super) from_upstream: u64,
     /// How long ago the agent received its latest byte of the file.
     received_ms_ago: Option<u64>,
 }
@@ -70,14 +71,15 @@ impl AgentPullReport {
     pub(super) fn peer_percent(self) -> Option<u64> {
         let all_bytes = self
             .from_peers
-            .checked_add(self.from_source)
+            .checked_add(self.from_upstream)
             .filter(|all_bytes| *all_bytes > 0)?;
         u64::try_from(u128::from(self.from_peers) * 100 / u128::from(all_bytes)).ok()
     }
 }
 
 impl TransferMeter {
-    /// Sets the bytes done, the file's length (0 if unknown) and whether the download is resumable.
+    /// Records that a response has begun, which starts, restarts or resumes the file's download.
+    /// `total_bytes` is the file's length, or 0 if that is unknown.
     pub(super) fn reset(&self, done_bytes: u64, total_bytes: u64, resumable: bool) {
         self.resumable.store(resumable, Relaxed);
         self.done_bytes.store(done_bytes, Relaxed);
@@ -135,9 +137,9 @@ impl TransferMeter {
         *lock(&self.last_report) = Some((report, Instant::now()));
     }
 
-    /// Returns whether the agent has received no byte of the file since `started`, the time at
-    /// which this command's download began. It is `false` if the agent has not reported when it
-    /// last received a byte.
+    /// Returns whether the agent already had the downloaded file at `started`, when this command's
+    /// download began. That is so if the agent has received no byte of the file since. The result
+    /// is `false` if the agent has not reported when it last received a byte.
     pub(super) fn was_cached_before(&self, started: Instant) -> bool {
         let Some((report, reported_at)) = *lock(&self.last_report) else {
             return false;
@@ -378,11 +380,11 @@ mod tests {
 
     #[test]
     fn the_peer_share_is_relative_to_downloaded_bytes() {
-        let peer_percent = |from_peers, from_source| {
+        let peer_percent = |from_peers, from_upstream| {
             AgentPullReport {
                 received_ms_ago: None,
                 from_peers,
-                from_source,
+                from_upstream,
             }
             .peer_percent()
         };

@@ -54,6 +54,7 @@ pub(super) async fn dial(
             .await
             .map_err(|error| match error.kind() {
                 io::ErrorKind::ConnectionRefused => TcpOpenError::PortClosed,
+                // An unreachable address is treated like one that does not respond.
                 _ => TcpOpenError::Silent,
             })?;
         let name = ServerName::try_from(SERVER_NAME).map_err(|_| TcpOpenError::Broken)?;
@@ -74,8 +75,8 @@ pub(super) async fn dial(
         let mut conn = Conn::new(stream.into(), read_count);
         // In TLS 1.3, this side's handshake completes before the peer has checked this agent's
         // certificate. The peer's first chunk shows whether it has accepted this agent. A peer at
-        // its limit on connections sends the chunk `LimitReached`, which arrives here as
-        // `LimitReached`.
+        // its limit on connections sends `ChunkKind::Full`, which arrives here as
+        // `NetError::LimitReached`.
         match poll_fn(|cx| conn.poll_chunk_header(cx)).await {
             Ok(_) => Ok(conn),
             Err(NetError::LimitReached) => Err(TcpOpenError::LimitReached),
@@ -142,7 +143,8 @@ pub(super) async fn handshake(
 
 /// Sends the streams that the peer opens on an accepted connection into the channel `streams`, one
 /// at a time. While that channel is full, the stream waits here. Returns when the connection ends,
-/// when it stays idle too long, or when the transport closes. The result says why.
+/// when it stays idle too long, or when the transport closes. The result is the connection's error
+/// in the first case, and `TransportClosed` in the other two.
 pub(super) async fn serve(
     mut conn: Conn,
     peer: NodeId,
@@ -171,8 +173,8 @@ pub(super) async fn serve(
         let Some(Ok(())) = closing.run_until_cancelled(streams.send(incoming)).await else {
             return NetError::TransportClosed;
         };
-        // The peer has already sent the start of this stream, so its first byte needs no timeout of
-        // its own.
+        // The peer has already sent the start of this stream, so only the ordinary timeout for
+        // silence applies.
         let first_byte_timeout = timing.silence_timeout;
         conn = match supervise(checked_out, timing, first_byte_timeout, closing.clone()).await {
             Ok(conn) => conn,
@@ -216,7 +218,7 @@ pub(super) async fn supervise(
         Ok(Err(error)) => Err(error),
         // The peer has sent nothing during the whole wait, so it counts as silent.
         Err(_) if conn.silent_for() >= FINISH_TIMEOUT => Err(NetError::Silent),
-        // The peer is alive, but has not ended the stream in time.
+        // The peer is alive, but has not ended the stream in time. That is treated like an abort.
         Err(_) => Err(NetError::AbortedByPeer),
     }
 }

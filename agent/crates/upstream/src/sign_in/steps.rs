@@ -49,7 +49,7 @@ pub(super) enum CredentialKind {
     /// The password in the operator's `credentials_file`.
     File,
     /// Credentials that a client or the node has entrusted to the agent (`Delegation`). `owner`
-    /// says which of the two. Without a password, the agent signs in anonymously for that owner.
+    /// says whose they are. Without a password, the agent signs in anonymously for that owner.
     Delegated { owner: Owner, has_password: bool },
 }
 
@@ -76,7 +76,8 @@ pub(super) enum SentAuthorization {
 /// One action of a read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Step {
-    /// Send the read with what the session has cached. This is always the first step.
+    /// Send the read with the session's cached `Authorization` if it is reused, and otherwise with
+    /// none. This is always the first step.
     Send(SentAuthorization),
     /// Forget the token, and send the read without it.
     RetryWithoutToken,

@@ -50,7 +50,7 @@ impl AgentConfig<'_> {
         };
         let mut value = json!({
             "node": {"name": self.name, "cluster": CLUSTER, "advertise": self.own_addresses.peer.ip()},
-            // This is the shortest drain that an agent accepts.
+            // The agents should stop quickly, and they accept no shorter drain.
             "drain": "4s",
             "secret_file": self.secret_file,
             "proxy": {"listen": self.own_addresses.proxy},
