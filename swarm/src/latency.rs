@@ -1,5 +1,6 @@
 //! Estimates how many pieces could be sent during one round trip. To keep fast or long links busy,
-//! that many *extra* pieces must be in flight, beyond those that a link without latency needs.
+//! *extra* pieces must be in flight, beyond those that a link without latency needs. Their number
+//! is twice the estimate (see `extra_pieces`).
 //!
 //! The estimate is based on the *response time*: how long a peer takes to request a piece after
 //! this node has given it a turn. So it is measured on uploads. Most members both send and receive,
@@ -69,8 +70,9 @@ impl LatencyEstimator {
         extra_pieces(self.response_time(), self.piece_interval).min(self.extra_pieces_max)
     }
 
-    /// The number of extra turns to give out ahead of the active uploads, in addition to the fixed
-    /// `upload::TURNS_AHEAD`.
+    /// The number of extra turns to give out while all upload slots are still busy, so that a
+    /// peer's request has already arrived when a slot becomes free. They are in addition to the
+    /// fixed `upload::TURNS_AHEAD`.
     pub(crate) fn extra_turns(&self) -> usize {
         // With the added 0.25, 1.25 pieces already round up to 2. This leaves a margin, because a
         // peer may respond to a turn more slowly than it did at its fastest.

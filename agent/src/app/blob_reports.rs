@@ -4,8 +4,10 @@
 //!
 //! Only homes of earlier releases broadcast that query. They lack the search of this release, in
 //! which a home asks the members directly (`swarm::node::search`). So they learn of stored blobs
-//! only from these reports. A home may respond to a report by asking this node to announce the blob
-//! in gossip. Running pulls report to their homes themselves.
+//! only from these reports.
+//!
+//! Homes of all releases get the other reports. A home may respond to a report by asking this node
+//! to announce the blob in gossip. Running pulls report to their homes themselves.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -64,10 +66,11 @@ pub(super) struct BlobReporter {
 }
 
 impl BlobReporter {
-    /// Reports the blobs that were in the cache at the agent's start to their homes, and replies to
-    /// the queries of homes. When members join, it reports the blobs whose home is now one of them.
-    /// After an isolation, it reports everything again. An isolation can also end by a timeout, so
-    /// those reports test whether the homes are reachable again. Returns when gossip has ended.
+    /// Reports the most recently used blobs to their homes, and replies to the queries of homes.
+    /// When members join, it reports the blobs whose home is now one of them. After an isolation,
+    /// it reports everything again. An isolation ends when a member responds, or after a backoff.
+    /// In the second case, the reports also show whether members are reachable again. Returns when
+    /// gossip has ended.
     pub(super) async fn run(&self) {
         let mut roster = self.gossip.roster();
         let mut events = self.gossip.subscribe_to_membership();
@@ -83,18 +86,18 @@ impl BlobReporter {
                 .keys()
                 .copied()
                 .collect();
-            let is_first_report = previous_members.is_empty();
+            let reports_all_blobs = previous_members.is_empty();
             let joined: BTreeSet<NodeId> = members.difference(&previous_members).copied().collect();
             let has_member_left = !previous_members.is_subset(&members);
             previous_members = members;
-            if is_first_report || has_member_left || !joined.is_empty() {
+            if reports_all_blobs || has_member_left || !joined.is_empty() {
                 // When a member leaves, the new homes of its tasks can search for the holders.
                 // Large files (see `report_blobs`) are the exception. A member that wants such a
                 // file starts no search. Unless the home already knows a holder, the member pulls
                 // the file's parts, which are other tasks. So large files are reported whenever a
                 // member has left.
                 let is_selected = |home, is_large_file| {
-                    is_first_report || joined.contains(&home) || has_member_left && is_large_file
+                    reports_all_blobs || joined.contains(&home) || has_member_left && is_large_file
                 };
                 self.report_blobs(is_selected).await;
             }
@@ -142,7 +145,8 @@ impl BlobReporter {
             let Some(home) = self.tracker.home(&task) else {
                 continue;
             };
-            let is_large_file = task.content().is_none()
+            let has_digest = task.content().is_some();
+            let is_large_file = !has_digest
                 && self
                     .pulls
                     .sizes()

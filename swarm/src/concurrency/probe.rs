@@ -11,8 +11,8 @@ use super::RUNS_MAX;
 use crate::speedup::Speedup;
 use crate::times;
 
-/// A probe multiplies the number of open runs by this. With a smaller factor, it could never show a
-/// significant speedup.
+/// A probe multiplies the number of open runs by this. With a factor of 2, only a perfect doubling
+/// of the rate would be a significant speedup.
 const PROBE_FACTOR: usize = 3;
 
 /// Limit on the runs of a probe. On a slow link, more runs would delay the pieces that a client
@@ -32,8 +32,9 @@ const RUNS_PER_SPEEDUP: f64 = 8.0;
 /// The measurement of whether more runs gain anything.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum SpeedupProbe {
-    /// No probe is running, and one run counts as enough. The first bytes that arrive at or after
-    /// this `Instant` start a probe.
+    /// No probe is running, and one run at this upstream counts as enough. More may be open if
+    /// several layers are being read. The first bytes that arrive at or after this `Instant` start
+    /// a probe.
     Due(Instant),
     /// The node may open `runs` runs. If they show a significant speedup, the node stays in this
     /// state and may open many more. Otherwise the probe ends at `ends_at`, and the node returns to

@@ -24,9 +24,9 @@ const INDIRECT_PROBES: NonZeroUsize = NonZeroUsize::new(5).unwrap();
 const TRANSMISSIONS_MAX: NonZeroU8 = NonZeroU8::new(14).unwrap();
 /// Time to refute a suspicion: 25 gossip rounds.
 const SUSPICION_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long a dead member is remembered and receives *announcements*, which are SWIM's requests to
-/// join. Longer partitions heal through announcements to the bootstrap addresses (see the module
-/// `schedule`).
+/// How long a dead member is remembered. It may only be cut off by a partition, so it is sent
+/// requests to join during this time, which foca calls *announcements*. Longer partitions heal
+/// through announcements to the bootstrap addresses (see the module `schedule`).
 const DOWN_RETENTION: Duration = Duration::from_secs(15 * 60);
 /// Interval and fan-out of announcements to dead members, which heal partitions.
 const ANNOUNCE_TO_DOWN: PeriodicParams = PeriodicParams {
@@ -58,9 +58,9 @@ pub(super) fn config() -> Config {
         remove_down_after: Some(DOWN_RETENTION),
         max_packet_size: PACKET_BYTES_MAX,
         // Partitions never heal without this, because neither side would learn that the other
-        // considers it dead. With this setting, foca would also tell a suspected member that it is
-        // dead after the member has refuted the suspicion, and so make it rejoin needlessly.
-        // `Membership::is_suspicion_refuted` prevents that.
+        // considers it dead. The setting has a side effect, which
+        // `Membership::is_suspicion_refuted` suppresses: foca tells a suspected member that it is
+        // dead even after the member has refuted the suspicion, and so makes it rejoin needlessly.
         notify_down_members: true,
         // Instead of periodic announcements, two members compare their lists of members (see the
         // module `compare`). That finds the actual differences, whereas the reply to an

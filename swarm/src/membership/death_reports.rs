@@ -1,8 +1,8 @@
 //! Protects live members from repeated false reports of their death.
 //!
 //! SWIM, the gossip protocol, accepts a report of a death from any member. A live member learns of
-//! the report and rejoins under a new epoch, without a restart. But a persistent liar could keep
-//! that member, or all members, out of the cluster.
+//! the report and rejoins: it takes a new epoch as if it had restarted, but keeps its id. Still, a
+//! persistent liar could keep that member, or all members, out of the cluster.
 //!
 //! A restarted agent has a new id. So if a member that was reported dead is seen alive again with
 //! the same id, the report was false. That member then counts as *flapping*, and each further

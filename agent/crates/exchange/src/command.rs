@@ -145,7 +145,7 @@ impl Commander {
             // Gossip carries no labels, so the members have to be asked. A `HoldQuery` normally
             // asks about an entry of the `hold` list, and includes that entry's selector. The
             // default `entry_id` matches no entry, and each member then only replies whether the
-            // selector matches its labels.
+            // selector matches its labels. `upstream_check_age_max` applies only to a real entry.
             let query = HoldQuery {
                 entry_id: Default::default(),
                 node_selector: selector.to_string(),
@@ -201,13 +201,15 @@ impl Commander {
         let mut works_on_release_0_1_0 = true;
         for &(whole_task, length) in tasks {
             let stored_as = match self.store.peek(&whole_task) {
-                Some((_, pieces)) if pieces.is_full() => vec![(whole_task, length)],
+                Some((_geometry, stored_pieces)) if stored_pieces.is_full() => {
+                    vec![(whole_task, length)]
+                }
                 _ => whole_or_part_tasks(whole_task, length, &self.sizes),
             };
             // darter's release 0.1.0 cannot use parts. It also misreads the ID of a blob that is
-            // shared only among the clients of one upstream (`TaskId::claimed`). Such an ID
-            // combines a SHA-256 digest with a hash of the upstream, and release 0.1.0 takes it for
-            // a SHA-512 digest.
+            // shared only among the clients of one upstream. Such an ID combines the SHA-256 digest
+            // that the upstream claims with a hash of the upstream (`TaskId::claimed`), and release
+            // 0.1.0 takes it for a SHA-512 digest.
             let id_as_digest = *whole_task.digest();
             let id_includes_upstream = whole_task
                 .content()
@@ -437,7 +439,7 @@ mod tests {
         _Call,
         _Session,
         _Piece,
-        _Ask,
+        _RequestTurn,
     }
 
     /// Creates a member that listens on loopback.

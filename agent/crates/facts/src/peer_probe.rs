@@ -51,9 +51,10 @@ impl PeerProbes {
         self.probe.get_or_init(|| Box::new(probe));
     }
 
-    /// Returns whether the upstream responds to any of a few random members. A node that has left
-    /// its cluster cannot ask, and returns `true`. The outage then stays unconfirmed, so that
-    /// `when_registry_down: allow`, which serves clients without a grant, does not apply.
+    /// Returns whether the upstream responds to any of a few random members. A stopping agent that
+    /// has already left its cluster cannot ask, and returns `true`. The outage then stays
+    /// unconfirmed, so that `when_registry_down: allow`, which serves clients without a grant, does
+    /// not apply.
     pub async fn is_up_for_any_member(&self, request: &ProbeRequest) -> bool {
         let members = self
             .members

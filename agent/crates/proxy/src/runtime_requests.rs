@@ -55,8 +55,8 @@ pub(crate) fn record_crio_mirror_sign_in(head: &Parts, inbound: &Inbound, metric
     let basic_authorization = authorization.filter(|value| value.as_bytes().starts_with(b"Basic "));
     let has_credentials = match basic_authorization {
         Some(basic_authorization) => basic_authorization.as_bytes() != EMPTY_CREDENTIALS,
-        // A POST to the agent's token service carries a refresh token, and a GET without Basic
-        // credentials is anonymous.
+        // `REALM_PATH` is where clients ask the agent for tokens. A POST there carries a refresh
+        // token, and a GET without Basic credentials is anonymous.
         None if head.uri.path().starts_with(REALM_PATH) => head.method == Method::POST,
         None => return,
     };

@@ -1,5 +1,5 @@
 //! Reads what an `Authorization` header says about its client. The agent cannot verify these
-//! claims, so they count only after a registry has accepted the header.
+//! claims, so they prove nothing unless a registry has accepted the header.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 

@@ -2,10 +2,10 @@
 //! The *planner* in [`darter_swarm::prefetch`] decides which layers are fetched, and when.
 //!
 //! One loop, `run`, starts and stops all prefetches. Each is an ordinary pull without a reader, and
-//! requests little from peers ([`darter_swarm::task::Downloader::set_is_prefetch`]) until its
-//! client requests the layer. A layer that is complete before that request is protected from
-//! eviction by a reference in `unread_blobs`, until the client requests it or is no longer expected
-//! to. The protection ends early if a pull finds the cache full or is slowed by the disk.
+//! has only a few requests open at peers ([`darter_swarm::task::Downloader::set_is_prefetch`])
+//! until its client requests the layer. A layer that is complete before that request is protected
+//! from eviction by a reference in `unread_blobs`, until the client requests it or is no longer
+//! expected to. The protection ends early if a pull finds the cache full or is slowed by the disk.
 
 pub(super) mod state;
 
@@ -77,8 +77,9 @@ impl Drop for LayerRequestGuard {
 
 impl Pulls {
     /// Records that a client received a manifest with these `layers`, each a task with its length
-    /// in bytes. Connects to the layers' homes, so that no handshake delays the first byte. Nothing
-    /// is fetched until the client requests a layer.
+    /// in bytes. Connects to the layers' homes, so that no handshake delays the first byte. The
+    /// manifest alone starts no prefetch, because only the client's first requests for layers show
+    /// which of the others it lacks.
     pub fn expect_layers(self: &Arc<Self>, client: ClientIdentity, layers: Vec<(TaskId, u64)>) {
         let tracker = self.context.tracker.clone();
         let tasks: Vec<TaskId> = layers.iter().map(|(task, _)| *task).collect();
@@ -256,6 +257,7 @@ async fn fetch(
         length,
         ranges: from_ref(whole),
         client,
+        // The task is the layer itself, and not a part of a larger file.
         whole_file_download: None,
         pulls_max: PULLS_MAX_FOR_BACKGROUND,
     };

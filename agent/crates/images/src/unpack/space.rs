@@ -1,6 +1,7 @@
 //! The free space on containerd's disks. The kubelet frees space by deleting images, and cannot
 //! delete the snapshots that the agent has unpacked, which belong to no image yet. The agent must
-//! therefore leave more space free than the thresholds at which the kubelet evicts pods.
+//! therefore leave more space free than the thresholds at which the kubelet deletes images or
+//! evicts pods.
 
 use std::fs::File;
 use std::io;

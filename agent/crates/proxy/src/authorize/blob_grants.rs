@@ -9,7 +9,7 @@
 //! neither now nor in an outage.
 //!
 //! An *identity* (`OutageIdentity`) stands for the clients with the same credentials, whichever
-//! token they currently have.
+//! token they currently have. Grants for outages are recorded under the same identity.
 
 use darter_common::table::LruTable;
 use darter_tracker::Digest;
@@ -33,11 +33,11 @@ pub(crate) struct BlobGrants(LruTable<(Repository, OutageIdentity), BlobAccess, 
 
 #[derive(Default)]
 struct BlobAccess {
-    /// When the identity was last served a byte of a blob. That proves its access for `GRANT_TTL`.
-    /// A read with a token counts too, for the identity's clients that send their password. It
-    /// counts from the time at which the token was requested, because a token still works after its
-    /// owner has lost access.
-    read_at: Option<Instant>,
+    /// The latest time at which the identity is known to have had access to blobs. For `GRANT_TTL`
+    /// after it, the grants of the identity's clients are not deferred. It is the time of a request
+    /// that was served a byte of a blob. If that request had a token, it is the time at which the
+    /// token was requested, because a token still works after its owner has lost access.
+    proved_at: Option<Instant>,
     /// The identity's deferred manifests, newest first, each with the time of its request.
     deferred: Vec<(Digest, Instant)>,
 }
@@ -63,22 +63,24 @@ impl BlobGrants {
         manifest: Option<Digest>,
         at: Instant,
     ) -> bool {
-        // With `Delegated`, the agent signs in for the client, and `signed_in_at` is set if it has
-        // got a token.
+        // `proof` is how the request shows its identity. With `Delegated`, the agent signs in for
+        // the client, and `signed_in_at` is set if it has got a token.
         let has_token_through_agent = match client.proof {
             IdentityProof::Delegated { signed_in_at } => signed_in_at.is_some(),
             proof => matches!(proof, IdentityProof::TokenFetchedThroughAgent { .. }),
         };
         // An identity that gets no lasting grants is anonymous, or is a token that the agent cannot
-        // trace to any credentials. Neither has to prove its access to blobs.
+        // trace to any credentials. Anonymous access and tokens cover blobs as well as manifests.
         if has_token_through_agent || !client.identity.gets_lasting_grants() {
             return false;
         }
         let mut identities = self.0.lock();
         let key = (repository.clone(), client.identity);
-        let BlobAccess { read_at, deferred } =
-            identities.get_or_insert_mut(key, BlobAccess::default);
-        if read_at.is_some_and(|read_at| at < read_at + GRANT_TTL) {
+        let BlobAccess {
+            proved_at,
+            deferred,
+        } = identities.get_or_insert_mut(key, BlobAccess::default);
+        if proved_at.is_some_and(|proved_at| at < proved_at + GRANT_TTL) {
             return false;
         }
         if let Some(digest) = manifest {
@@ -96,12 +98,12 @@ impl BlobGrants {
         repository: &Repository,
         identity: OutageIdentity,
     ) -> bool {
-        let read_at = self
+        let proved_at = self
             .0
             .lock()
             .get(&(repository.clone(), identity))
-            .and_then(|access| access.read_at);
-        identity.is_anonymous() && read_at.is_some_and(|at| at.elapsed() < GRANT_TTL)
+            .and_then(|access| access.proved_at);
+        identity.is_anonymous() && proved_at.is_some_and(|at| at.elapsed() < GRANT_TTL)
     }
 
     /// Forgets an identity that the registry has refused.
@@ -121,7 +123,7 @@ impl BlobGrants {
         let mut identities = self.0.lock();
         let key = (repository.clone(), client.identity);
         let access = identities.get_or_insert_mut(key, BlobAccess::default);
-        access.read_at = access.read_at.max(Some(client.access_proved_at(sent_at)));
+        access.proved_at = access.proved_at.max(Some(client.access_proved_at(sent_at)));
         std::mem::take(&mut access.deferred)
     }
 }

@@ -49,7 +49,8 @@ const QUOTA_OWNER_HEADER: HeaderName = HeaderName::from_static("docker-ratelimit
 pub(crate) struct Quotas {
     metered: Expiring<Repository>,
     /// The repositories that have responded with a 429 to this agent's last GET of a manifest, for
-    /// whichever client. This is only a hint that saves a request, and no client is refused for it.
+    /// whichever client. No client is refused for this. If no node has the manifest, the agent just
+    /// forwards the client's GET at once, and skips the swarm's GET, which would get a 429.
     exhausted: Expiring<Repository>,
 }
 

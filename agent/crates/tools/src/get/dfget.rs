@@ -224,9 +224,9 @@ impl DfgetCode {
     }
 }
 
-/// Returns the number that v1 prints as `reason:`, which says why the download has bypassed the
-/// peers. `bypass` says why this command has not used the agent as its proxy, and is `None` if it
-/// has.
+/// Returns the number that v1 prints as `reason:`, which says why the download has not used the
+/// peers. `bypass` says why this command has gone around the agent's proxy, and is `None` if it has
+/// used the proxy.
 fn reason_code(bypass: Option<BypassReason>) -> u32 {
     match bypass {
         None => 0,
@@ -306,6 +306,7 @@ impl Dfget {
             .or(config.min_rate)
             .or(Some(DEFAULT_MIN_RATE));
         options.totallimit = options.totallimit.or(config.total_rate_limit);
+        // `--home` names the directory for the state and the log.
         options.home = options.home.take().or(config.work_home);
     }
 

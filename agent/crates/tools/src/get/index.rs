@@ -415,6 +415,7 @@ mod tests {
             <a href="/etc/passwd">p</a> <a href="x&amp;y&#x27;.txt">x</a> <a href="">self</a> <a href="javascript:x">j</a>
             <a href="http://h/pool/../../h">h</a> <a href="..%2Fi">i</a> <a href="https://h/pool/k">k</a> <a href="l//m">l</a>"#;
         let expected = [
+            // This name stays encoded, because decoding it would yield a path separator.
             ("in/..%2Fi", false),
             ("in/a.deb", false),
             ("in/b", true),

@@ -1,9 +1,10 @@
 //! Client-side TLS for registries. It trusts the system roots, plus a registry's private CA if one
 //! is configured.
 //!
-//! The agent verifies the chain, validity and name on every connection, and this cannot be disabled
-//! (security rule S3 in `docs/dev/requirements.md`). A registry without TLS must be configured for
-//! plain HTTP. `darter get --insecure` runs in its own process and supplies its own verifier.
+//! On every connection, the agent verifies the certificate's name and dates, and that it is itself
+//! trusted or has a chain to a trusted CA. This cannot be disabled (security rule S3 in
+//! `docs/dev/requirements.md`). A registry without TLS must be configured for plain HTTP.
+//! `darter get --insecure` runs in its own process and supplies its own verifier.
 
 use std::io;
 use std::sync::Arc;
@@ -38,8 +39,8 @@ pub enum TlsSetupError {
     Verifier(#[from] VerifierBuilderError),
 }
 
-/// A registry's private CA, which is also trusted for the hosts that the registry redirects to. The
-/// number is an index into `RegistryTls::private_ca_configs`.
+/// A registry's private CA. It is also trusted for a host that the registry redirects to, unless
+/// that host has its own. The number is an index into `RegistryTls::private_ca_configs`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct PrivateCa(usize);
 

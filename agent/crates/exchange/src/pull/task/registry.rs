@@ -31,8 +31,8 @@ use crate::pull::piece_ranges::bytes_of;
 use crate::pull::run::{Run, log_failure};
 
 /// If a request gets no response for this long while the pull has neighbours, it is repeated once.
-/// The neighbours depend on it, and without the agent each of their clients would have sent its own
-/// request.
+/// A request that hangs holds up the neighbours too. The repetition adds no undue load, because
+/// without agents each of the neighbours' clients would have sent a request of its own.
 const REPEAT_REQUEST_AFTER: Duration = Duration::from_secs(15);
 
 impl PullIo {
@@ -52,7 +52,8 @@ impl PullIo {
                 if let Some(open) = self.runs.remove(&run) {
                     open.job.abort();
                     if open.is_next_byte_overdue(step.now) {
-                        self.clients.record_failure(&open.client, step.now);
+                        let ready_at = step.now;
+                        self.clients.record_failure(&open.client, ready_at);
                     }
                 }
             }
@@ -105,7 +106,7 @@ impl PullIo {
             let event = run.fetch(pieces, has_waiting_reader, credit_receiver).await;
             // The bytes do not match the checksum that the upstream has sent in its response's
             // headers. No digest protects such a file, so clients and peers may already have wrong
-            // bytes at any offset.
+            // bytes, and a client that has them may resume at any offset.
             if let Some(PullEvent::RunFailed(_, error)) = &event
                 && matches!(**error, UpstreamError::WrongChecksum)
             {
@@ -174,9 +175,9 @@ impl PullIo {
         else {
             return;
         };
-        // A request whose signature covers its `Range` cannot be changed into a probe. Its client
-        // is served even without probes, because the proxy forwards a request to the upstream if
-        // the swarm delivers no byte in time.
+        // If the client has signed its `Range`, that header must be sent verbatim, so the request
+        // cannot be changed into a probe. The client is served even without probes, because the
+        // proxy forwards a request to the upstream if the swarm delivers no byte in time.
         if open.client.request.verbatim == Some(VerbatimHeaders::WithRange) {
             return;
         }
@@ -197,13 +198,15 @@ impl PullIo {
             self.spawn(move |pulls, handle| async move {
                 let upstream = &pulls.context.upstream;
                 let geometry = handle.blob.geometry();
+                // A probe must not wait behind this node's other fetches from the upstream.
                 let probe = |range| {
                     upstream.fetch_without_queueing(&client.request, range, geometry.length())
                 };
                 let error = if repeats_run {
-                    // This is the run's own client, so the probe repeats the run's range. Only a
-                    // quick response shows that the run hangs. A failure or a delay proves nothing,
-                    // because the upstream may be busy with the run that is still open.
+                    // This is the run's own client, so the probe repeats the run's range. If the
+                    // probe gets a quick response, the run's own request must be hanging. A probe
+                    // that fails or is slow proves nothing, because the upstream may be busy with
+                    // the run that is still open.
                     let response = probe(bytes_of(pieces, geometry));
                     let response = tokio::time::timeout(times::TIMEOUT, response).await;
                     match response {
@@ -246,7 +249,8 @@ impl PullIo {
         self.runs = others;
         for (run, open) in stuck {
             open.job.abort();
-            self.clients.record_failure(&open.client, now);
+            let ready_at = now;
+            self.clients.record_failure(&open.client, ready_at);
             node.with_downloader(&self.id().task, now, |downloader| {
                 downloader.handle_upstream_failed(run, ErrorClass::Down, now);
             });
