@@ -18,7 +18,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use chaos_support::memory::touch;
+use chaos_support::memory;
 use darter_common::hash::{DigestHasher, sha256};
 use darter_common::metrics::{Metrics, PieceOrigin};
 use darter_store::{
@@ -106,7 +106,9 @@ fn main() {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .build()
         .unwrap();
-    runtime.block_on(touch(FILE_COUNT * gib * GIB)).unwrap();
+    runtime
+        .block_on(memory::touch(FILE_COUNT * gib * GIB))
+        .unwrap();
     println!(
         "MTU {mtu}, {gib} GiB; CPU s per GiB\n{:<14} {:>8} {:>8} {:>8} {:>8}",
         "way", "sender", "receiver", "both", "Gb/s"
@@ -329,10 +331,13 @@ fn open_store(dir: &Path, role: &str) -> Arc<Store> {
         runtime_blob_dir: None,
         max_size: DiskSpace::Bytes(u64::MAX),
         min_free: DiskSpace::Bytes(0),
+        // This is the space for blobs beyond what `min_free` allows.
         relay_allowance_bytes: 0,
         idle_timeout: Duration::MAX,
         verify_before_stream: false,
         piece_cache_bytes: RECENT_PIECE_CACHE_BYTES,
+        // Without write buffers, pieces go straight to disk. So it does not matter which blobs
+        // would be buffered.
         write_buffer_bytes: 0,
         buffered_blob_bytes_min: 1 << 20,
         write_delay: Duration::ZERO,

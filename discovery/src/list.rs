@@ -1,8 +1,9 @@
-//! An address list from any source, whose host names are resolved periodically.
+//! A list of addresses, whose host names are resolved periodically.
 //!
 //! This crate calls the addresses *seeds*. They are the bootstrap addresses, which an agent
-//! contacts to join the cluster. A *source* is where the list comes from: the configuration, a
-//! file, a web server, or the members that the agent has remembered.
+//! contacts to join the cluster. A *source* is where seeds come from. The sources that use this
+//! list are the configuration, a file, a web server, and the members that the agent has remembered.
+//! Each source sends its seeds to the `SeedCollector`, which merges them.
 //!
 //! If a name's lookup fails, its addresses from the last successful lookup stay in the list. So no
 //! address is lost while the DNS resolver is down.
@@ -75,7 +76,7 @@ impl SeedList {
         }
         self.resolved.retain(|name, _| self.names.contains(name));
         self.next_lookup_at = Instant::now();
-        // The new list starts with the shortest retry delay.
+        // This resets the backoff, so that the new list starts with the shortest retry delay.
         self.backoff.succeeded();
         let are_all_resolved = self.names.is_empty();
         self.send_update(are_all_resolved).await;
@@ -113,7 +114,8 @@ impl SeedList {
         }
     }
 
-    /// Sends all known addresses to the `SeedCollector`, which merges all sources.
+    /// Sends all known addresses to the `SeedCollector`. After the first update with
+    /// `are_all_resolved`, start-up no longer waits for this source.
     async fn send_update(&self, are_all_resolved: bool) {
         let update = SourceUpdate {
             source: self.source,

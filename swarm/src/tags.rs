@@ -2,10 +2,12 @@
 //! currently resolving the tag.
 //!
 //! The home of a tag keeps this cache for the cluster, so that only one member asks the registry.
-//! Agents of earlier releases also read the cache while the registry is down. An entry is keyed by
-//! a hash of the tag ([`TagId`]), and has one *variant* for each hash of the accepted media types
-//! ([`AcceptHash`]). A registry may choose its response by those types, so clients that accept
-//! different types never share a variant.
+//! While the registry is down, this release resolves tags from facts, but agents of earlier
+//! releases read this cache then too.
+//!
+//! An entry is keyed by a hash of the tag ([`TagId`]), and has one *variant* for each hash of the
+//! accepted media types ([`AcceptHash`]). A registry may choose its response by those types, so
+//! clients that accept different types never share a variant.
 //!
 //! A tag's entry says only what the tag resolves to, and not who may read it. The grants for the
 //! tag are cached in a second entry ([`TagId::id_for_grants`]). That entry has one variant for each
@@ -272,8 +274,8 @@ impl TagCache {
         }
         match &mut variant.asker {
             Some(asker) if is_recent(asker.since) => {
-                // The delay grows with each deferred lookup, so that many waiting members do not
-                // flood this home with retries.
+                // The number of deferred lookups stands in for the number of waiting members. The
+                // delay grows with it, so that many members do not flood this home with retries.
                 let delay_max = times::SILENCE;
                 let retry_after = times::POLL_INTERVAL_PER_MEMBER
                     .saturating_mul(asker.deferred_lookups)
@@ -361,7 +363,7 @@ impl TagCache {
                 }
             }
             // Record the invalidation even for a tag that is not cached, because a member may still
-            // report a result that it has got from the registry before.
+            // report a result that it has got from the registry before the invalidation.
             TagUpdate::Forget => {
                 self.tags.remove(&tag);
                 self.invalidated.insert(tag, now);

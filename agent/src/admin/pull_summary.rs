@@ -1,5 +1,8 @@
 //! Combines the pulls of single layers and files into one summary per image or model, and describes
 //! that summary in words. `darter status`, `darter why` and the web page all show these summaries.
+//!
+//! Users think of a whole image or model as one pull, so a summary is called a pull too. An
+//! `EndedPull` is the record of a single layer or file.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -133,7 +136,7 @@ impl PullSummary {
         (self.duration_ms >= MAIN_WAIT_DURATION_MS_MIN && is_mostly_sampled).then_some(wait)
     }
 
-    /// Returns the words that follow "waited for".
+    /// Returns the words for `wait` in a sentence such as "It waited mainly for peers".
     pub(crate) fn wait_name(&self, wait: Wait) -> String {
         let upstream = &self.upstream;
         match wait {
@@ -365,7 +368,7 @@ mod tests {
     }
 
     #[test]
-    fn the_idle_end_of_an_abandoned_read_does_not_make_a_pull_slow() {
+    fn the_idle_end_of_an_abandoned_layer_does_not_make_a_pull_slow() {
         let abandoned = EndedPull {
             error: Some(PullError::Abandoned.to_string()),
             duration_ms: 6000,

@@ -54,7 +54,7 @@ pub struct HoldArgs {
     pub pod: PodEnvironment,
 }
 
-/// The conditions under which `--wait` accepts an entry as ready.
+/// How up to date the agent's entries must be for `--wait` to accept them.
 pub(super) struct Freshness {
     /// The longest allowed time since a node last asked the entry's upstream for its current
     /// revision.
@@ -70,9 +70,10 @@ pub(super) struct Freshness {
 /// Prints the entries, after waiting for them if so asked.
 ///
 /// # Errors
-/// Fails if the agent does not answer or lacks an entry, or if the wait times out. The first two
-/// can also happen briefly during an upgrade, so `--wait` tries again after them. It fails at once
-/// if the pod's ConfigMap lacks the entry, or if the ConfigMap's file is not YAML.
+/// Fails if the agent does not answer or lacks a requested entry, or if the wait times out. The
+/// first two can also happen briefly during an upgrade, so `--wait` tries again after them. It
+/// fails at once if the pod's ConfigMap lacks a requested entry, or if the ConfigMap's file is not
+/// YAML.
 pub async fn hold(args: &HoldArgs) -> anyhow::Result<ExitCode> {
     let started_at = Instant::now();
     let mut next_report_at = started_at + POLL_INTERVAL;
@@ -98,8 +99,8 @@ pub async fn hold(args: &HoldArgs) -> anyhow::Result<ExitCode> {
         let are_all_ready = |views: &Vec<EntryView>| views.iter().all(|view| view.is_ready);
         let is_last_poll = args.wait.is_none_or(|wait| started_at.elapsed() >= wait);
         if is_last_poll || views.as_ref().is_ok_and(are_all_ready) {
-            // The error may be that no entries are left. The files of removed entries may still
-            // take space, so that space is shown with the error.
+            // `fetch_entries` also fails if all entries have been removed. Their files may still
+            // take space, so that space is shown before the error.
             if views.is_err()
                 && let Some(space) = folder_space_summary(&args.agent).await
             {

@@ -15,9 +15,9 @@ use super::limits::MEMBERS_MAX;
 use crate::lru::LruMap;
 
 /// How long a request waits for a response over UDP before it is repeated over TCP. The repetition
-/// must succeed within what remains of SWIM's timeout for a probe. That time is enough to open a
-/// TCP connection, and for each side to prove to the other that its datagrams are not replayed (see
-/// the module `seal`).
+/// must succeed within what remains of SWIM's timeout for a probe. That remainder is enough to
+/// open a TCP connection, and for each side to prove to the other that its datagrams are not
+/// replayed. The module `seal`, which encrypts and authenticates datagrams, demands that proof.
 pub(super) const UDP_WAIT: Duration = Duration::from_millis(200);
 /// Limit on the requests that wait for a response. Further ones are not repeated over TCP.
 const PENDING_REQUESTS_MAX: usize = 64;

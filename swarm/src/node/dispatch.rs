@@ -1,8 +1,8 @@
 //! Passes each message to its handler. This is for code that runs a `Node` without streams between
 //! members, such as the simulator.
 //!
-//! The *offers* in this file open a session: each side sends one, which lists all the pieces of the
-//! task that it has.
+//! To open a session, each side sends a *session offer*, which lists all the pieces of the task
+//! that it has.
 
 use std::time::Instant;
 
@@ -24,9 +24,9 @@ impl Node {
         view: &dyn NodeView,
         now: Instant,
     ) {
-        // Returns whether this node has given `turn` to `from` for `task`, and the batch that
-        // `from` has requested with it starts at `first_chosen_piece`. `None` matches a turn with
-        // which `from` has requested no pieces yet.
+        // An `UploadTurn` exists from the moment at which a peer requests it. This returns whether
+        // `turn` is for `from` and `task`, and the batch that `from` has chosen for it starts at
+        // `first_chosen_piece`. `None` matches a turn for which `from` has chosen no pieces yet.
         let is_matching_turn = |turn: &UploadTurn, first_chosen_piece| {
             (
                 turn.to,
@@ -36,6 +36,7 @@ impl Node {
         };
         match message {
             NodeMessage::Call(request_number, call) => {
+                // A call that has to wait for a search gets its reply later.
                 if let Some(reply) = self.handle_call(from, request_number, *call, view, now) {
                     self.send(
                         from,
@@ -68,10 +69,10 @@ impl Node {
                 SessionAnswer::StoredPiecesOnly(their_offer) => {
                     // The peer is not pulling the task, so the session ends right after the peer's
                     // offer. The peer goes on serving any stored pieces that it has offered.
-                    let still_serves_pieces = their_offer.have.is_some();
+                    let has_offered_pieces = their_offer.have.is_some();
                     let is_open = self.handle_session_accepted(request_number, their_offer, now);
                     if is_open {
-                        self.handle_session_ended(from, &task, still_serves_pieces, now);
+                        self.handle_session_ended(from, &task, has_offered_pieces, now);
                     }
                 }
                 SessionAnswer::Declined => self.handle_session_declined(request_number, now),
@@ -79,9 +80,10 @@ impl Node {
             NodeMessage::SessionEnded { serving } => {
                 self.handle_session_ended(from, &task, serving, now);
             }
-            NodeMessage::RequestTurn(stored_piece_count) => {
+            // The fewer pieces the requester has, the higher its priority.
+            NodeMessage::RequestTurn(requester_piece_count) => {
                 if let Err(refusal) =
-                    self.handle_turn_request(from, task, stored_piece_count, view, now)
+                    self.handle_turn_request(from, task, requester_piece_count, view, now)
                 {
                     self.send(from, task, NodeMessage::NoTurn(refusal));
                 }

@@ -1,8 +1,8 @@
 //! Section `hold`: the images, models and files that selected nodes must always have.
 //!
 //! A `source` or `nodes` that does not parse disables only its own entry, and leaves the
-//! configuration valid. A missing `source`, or a value that is too long, makes the whole
-//! configuration invalid.
+//! configuration valid. So does a setting that does not suit the kind of source. Any other mistake,
+//! such as a missing `source` or a value that is too long, makes the whole configuration invalid.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -28,7 +28,7 @@ const NAME_BYTES_MAX: usize = 56;
 const NAMESPACE_BYTES_MAX: usize = 63;
 
 /// The longest value of `source` or `nodes`, enough for a signed URL.
-const SOURCE_BYTES_MAX: usize = 8192;
+const SOURCE_OR_NODES_BYTES_MAX: usize = 8192;
 
 /// The default interval at which a node looks for a new revision of an entry's content.
 const REFRESH_DEFAULT: Duration = Duration::from_secs(600);
@@ -73,8 +73,9 @@ pub struct HoldEntry {
     pub refresh_interval: Duration,
     /// How long an old revision of the folder stays if no pod is known to have it mounted. With
     /// `None`, the time depends on whether the agent can see which revisions are mounted. It can if
-    /// the entry has `namespaces` and `cache.mount_table` is set, and an unmounted revision then
-    /// stays for 2 minutes. Otherwise an old revision stays until the node reboots.
+    /// `cache.mount_table` is set, and pods mount the folder through volume claims (the entry has
+    /// `namespaces`). An unmounted revision then stays for 2 minutes. Otherwise an old revision
+    /// stays until the node reboots.
     pub keep_old: Option<Duration>,
 }
 
@@ -161,8 +162,8 @@ pub(super) fn read(reader: &mut TreeReader<'_>, warnings: &mut Vec<String>) -> V
             continue;
         };
         let bounded_text = |text: &str| match text.len() {
-            ..=SOURCE_BYTES_MAX => Ok(text.to_owned()),
-            _ => Err(format!("is longer than {SOURCE_BYTES_MAX} bytes")),
+            ..=SOURCE_OR_NODES_BYTES_MAX => Ok(text.to_owned()),
+            _ => Err(format!("is longer than {SOURCE_OR_NODES_BYTES_MAX} bytes")),
         };
         let parse_refresh = |text: &str| match quantity::duration(text)? {
             refresh if refresh >= REFRESH_MIN => Ok(refresh),
@@ -248,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn a_wrong_entry_is_a_warning() {
+    fn an_unusable_source_or_selector_is_a_warning() {
         for (entry, warning) in [
             ("source: 'hf://model'", "hf://ORG/MODEL"),
             ("source: 'team/two words'", "is not an image"),

@@ -1,5 +1,5 @@
-//! Pure parsers for single values: amounts, addresses, names and keywords. Each function is named
-//! after the value that it parses. The error messages are meant for the operator.
+//! Parsers for single values: amounts, addresses, names and keywords. Each function is named after
+//! the value that it parses. The error messages are meant for the operator.
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
@@ -562,6 +562,10 @@ mod tests {
                 assert_eq!(boolean(word).ok(), expected, "{word}");
             }
         }
+    }
+
+    #[test]
+    fn keywords_ignore_case() {
         assert_eq!(transport("TCP"), Ok(Transport::Tcp));
     }
 

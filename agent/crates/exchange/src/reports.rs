@@ -86,6 +86,8 @@ impl MemberReports {
         {
             return replies.clone();
         }
+        // These are the present members, and those that have just left, each of which comes with a
+        // deadline for its successor.
         let latest_members = self
             .updated_departures()
             .latest_member_by_address()

@@ -94,8 +94,8 @@ impl AdminArgs {
     /// null.
     ///
     /// # Errors
-    /// Fails if the agent is unreachable or requires a token, or if any response other than a 404
-    /// is not JSON.
+    /// Fails if the agent is unreachable, if the token that it requires is missing or wrong, or if
+    /// any response other than a 404 is not JSON.
     pub async fn request_json(
         &self,
         method: Method,
@@ -122,8 +122,8 @@ impl AdminArgs {
 
     /// Sends a request with the token from `--token-file`. Without that option, the request is
     /// first sent without a token. If the response demands one with `WWW-Authenticate`, the request
-    /// is repeated with the token from the local agent's configuration, provided that it goes to
-    /// that agent.
+    /// is repeated with the token from the local agent's configuration. `local_token::token`
+    /// returns that token only if `self.admin` is the local agent's address.
     async fn send_with_token(
         &self,
         method: Method,
@@ -132,7 +132,8 @@ impl AdminArgs {
     ) -> anyhow::Result<(StatusCode, Bytes)> {
         let read_token = |file: &PathBuf| {
             std::fs::read_to_string(file).with_context(|| {
-                format!("{} cannot be read", darter_config::path_unless_secret(file))
+                let path_or_placeholder = darter_config::path_unless_secret(file);
+                format!("{path_or_placeholder} cannot be read")
             })
         };
         let token = self.token_file.as_ref().map(read_token).transpose()?;

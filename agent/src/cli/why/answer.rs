@@ -33,11 +33,13 @@ pub(super) struct WhyReport<'a> {
     pub(super) query: &'a WhyQuery<'a>,
     /// The nodes' records, as the agent has sent them.
     pub(super) view: &'a WhyView,
-    /// The pulls of the latest rollout. Running pulls come first, and then the slowest.
+    /// The pulls of the latest rollout. Running pulls come first. Both they and the ended ones are
+    /// sorted slowest first.
     pub(super) latest_rollout_pulls: Vec<NodePull<'a>>,
-    /// All other pulls, newest first.
+    /// The pulls of earlier rollouts, newest first. They end the table of pulls that is printed
+    /// below the statements.
     pub(super) pulls_outside_rollout: Vec<NodePull<'a>>,
-    /// Whether the pulls are of different images or files. It is also set if there are no pulls.
+    /// Whether the pulls are of different images or files.
     pub(super) has_several_names: bool,
 }
 
@@ -78,7 +80,7 @@ impl<'a> WhyReport<'a> {
             |node: &'a NodeActivity| node.pulls.iter().map(|pull| (&*node.name, pull));
         let all_pulls = Vec::from_iter(view.nodes.iter().flat_map(pulls_of_node));
         let title = title(queried_name, query, &all_pulls);
-        let has_several_names = sole_name(&all_pulls).is_none();
+        let has_several_names = !all_pulls.is_empty() && sole_name(&all_pulls).is_none();
         let (mut latest_rollout_pulls, pulls_outside_rollout) =
             rollout::split_latest_from_others(query, all_pulls);
         latest_rollout_pulls.sort_by_key(|(_, pull)| Reverse((pull.is_running, pull.duration_ms)));
@@ -169,20 +171,25 @@ impl<'a> WhyReport<'a> {
                     add(Incident::Unfinished(error), &pull.name, &pull.ended, None);
                 }
             }
-            // A node lists a challenge, the registry's demand for credentials, while it is *open*:
-            // until the registry accepts a request for its image. A challenge whose request named
-            // no image is skipped, because it may be for any image of that registry.
-            for challenge in node.challenges.iter().filter(|open| open.names_image) {
+            // A node lists a challenge, the registry's demand for credentials, until the registry
+            // accepts a request for its image. A challenge whose request named no image is skipped,
+            // because it may be for any image of that registry.
+            for challenge in node
+                .challenges
+                .iter()
+                .filter(|challenge| challenge.names_image)
+            {
+                let challenged_at = &challenge.last;
                 // Most pulls begin with a challenge. If the node has a later miss, that miss shows
                 // how the pull really ended.
                 if node
                     .misses
                     .iter()
-                    .all(|miss| miss.last_request_at < challenge.last)
+                    .all(|miss| miss.last_request_at < *challenged_at)
                 {
                     let incident = Incident::Challenged(&challenge.host);
                     let unknown_name = "";
-                    add(incident, unknown_name, &challenge.last, None);
+                    add(incident, unknown_name, challenged_at, None);
                 }
             }
         }
@@ -324,6 +331,8 @@ impl<'a> WhyReport<'a> {
     fn describe_no_pulls(&self) -> String {
         let title = &self.title;
         let nodes = &self.view.nodes;
+        // The members in both lists have sent no records: the first do not know the question, and
+        // the second have sent no usable reply.
         let have_all_answered =
             self.view.members_of_earlier_release.is_empty() && self.view.silent.is_empty();
         let nobody = if have_all_answered {

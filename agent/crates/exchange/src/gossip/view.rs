@@ -80,7 +80,8 @@ impl NodeView for AgentView {
             .map_or(0, |(_, transport)| transport.packets_received(node))
     }
 
-    /// Returns the geometry and the pieces that the cache has of a task, if they can be served.
+    /// Returns the geometry and the pieces that the cache has of a task. Returns `None` if it has
+    /// no such blob, or none that it can serve, as when the blob is poisoned.
     fn stored(&self, task: &TaskId) -> Option<StoredBlob> {
         let blob = self.store.find(task)?;
         let status = blob.status();

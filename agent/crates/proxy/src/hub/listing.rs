@@ -20,7 +20,7 @@ const XET_HINT: &str = "xetHash";
 
 /// Rewrites the links to a listing's further pages, so that they name the server from which the
 /// listing came. `url` is the listing's URL. If that server is a proxy for another hub, its `Link`
-/// headers may name the other hub, which would then get the client's token.
+/// headers may name the other hub. A client that followed those links would send its token there.
 pub(super) fn keep_pagination_on_server(hub: &Endpoint, url: &Uri, headers: &mut HeaderMap) {
     let Some(path) = hub.relative_path(url) else {
         return;
@@ -38,15 +38,15 @@ pub(super) fn keep_pagination_on_server(hub: &Endpoint, url: &Uri, headers: &mut
 
 /// Returns the JSON `object` with the agent's URLs in place of the hub's. Only top-level fields are
 /// rewritten. Returns `None` if none of them is a URL on the hub.
-pub(super) fn with_agent_urls(hub: &Endpoint, links: &LinkMap, object: &[u8]) -> Option<Vec<u8>> {
+pub(super) fn with_agent_urls(hub: &Endpoint, url_map: &LinkMap, object: &[u8]) -> Option<Vec<u8>> {
     let to_agent_url = |value: &Value| {
         let url: Uri = value.as_str()?.parse().ok()?;
         // This leaves out the URLs that are not on the hub.
         hub.relative_path(&url)?;
         Some(format!(
             "{}{}",
-            links.agent_origin,
-            links.to_agent_path(&url)?
+            url_map.agent_origin,
+            url_map.to_agent_path(&url)?
         ))
     };
     rewrite::edit_json_entry(object, |object| {

@@ -43,8 +43,8 @@ pub(super) const REFUSED_IDENTITY_CHECK_INTERVAL: Duration = Duration::from_secs
 const SERVED_STALE_MAX: NonZeroUsize = NonZeroUsize::new(1024).unwrap();
 const SERVED_STALE_TTL: Duration = Duration::from_secs(60);
 
-/// The number of images whose missing blobs the module `complete` fetches at one time. A further
-/// image is skipped until its next pull.
+/// The number of images for which `RegistryState::missing_blob_downloads` run at one time. A
+/// further image is skipped until its next pull.
 const MISSING_BLOB_DOWNLOADS_MAX: usize = 16;
 
 /// The number of tokio tasks of the module `background_checks` that run at one time. They get
@@ -54,8 +54,8 @@ const ACCESS_CHECKS_MAX: usize = 64;
 
 /// The number of checks that run at one time in each of `identity_checks_after_pull`,
 /// `identity_checks_after_refusal` and `possession_provers` of `RegistryState`. A node that starts
-/// may pull a hundred images, with three requests for manifests each. A further manifest is skipped
-/// until its next pull.
+/// may pull a hundred images, and request the tag, the index and one platform's manifest of each. A
+/// further manifest is skipped until its next pull.
 const MANIFEST_CHECKS_MAX: usize = 512;
 
 /// The capacity and the entries' lifetime for `granted_platform_manifests` and `attempted_proofs`
@@ -85,6 +85,7 @@ pub(crate) struct RegistryState {
         Arc<Expiring<(Repository, OutageIdentity, RepositoryItem)>>,
     /// `None` unless the setting `manifest_ttl` lets nodes share their grants for manifests.
     pub(crate) grant_sharing: Option<GrantSharing>,
+    /// Each registry's latest challenges, which the agent replays to clients in an outage.
     pub(crate) challenges: Challenges,
     /// `None` until `Proxy::with_images` sets it, which an agent does at its start.
     pub(crate) images: Option<Arc<Images>>,
@@ -106,8 +107,8 @@ pub(crate) struct RegistryState {
     pub(super) attempted_proofs: Arc<Expiring<(Repository, Digest)>>,
     /// What the repositories of metered registries have reported about their quotas.
     pub(super) quotas: Quotas,
-    /// The running GETs, by digest, of the manifests that tags have resolved to. The key is a hash
-    /// of the URL and the credentials.
+    /// The running GETs that fetch a manifest after a tag has resolved to its digest. The key is a
+    /// hash of the URL and the credentials.
     pub(super) manifest_gets: SingleFlight<blake3::Hash, ()>,
     /// By registry and identity: the URL of the token service to which a password was sent, and
     /// that password. The password is sealed in the format of a substitute token (see
@@ -153,25 +154,26 @@ impl RegistryState {
         repository: &Repository,
         tag_or_digest: &str,
     ) {
-        let tag = TagQuery::for_any_accept_header(repository, tag_or_digest).tag;
+        // The homes of tags also cache the grants for a digest, which then takes the tag's place.
+        let tag_id = TagQuery::for_any_accept_header(repository, tag_or_digest).tag;
         // The old digest may be in three places, each of which feeds the next: the tag's home, this
         // node's running lookups of the tag, and the grants that nodes share under `manifest_ttl`.
         // They are invalidated in that order, because a client could otherwise refill one place
         // from the one before it. A running lookup is invalidated by letting no further client join
         // it.
-        self.tags.homes.tell(tag, TagUpdate::Forget).await;
+        self.tags.homes.tell(tag_id, TagUpdate::Forget).await;
         self.tags
             .in_flight
-            .close_to_new_waiters(|(looked_up_tag, _)| *looked_up_tag == tag);
+            .close_to_new_waiters(|(looked_up_id, _)| *looked_up_id == tag_id);
         if self.grant_sharing.is_some() {
             self.tags
                 .homes
-                .tell(tag.id_for_grants(), TagUpdate::Forget)
+                .tell(tag_id.id_for_grants(), TagUpdate::Forget)
                 .await;
         }
     }
 
-    /// Makes the cluster forget a tag, for outages too.
+    /// Makes the cluster forget a tag: both its cached resolution and its facts for outages.
     pub(crate) async fn forget_tag(&self, services: &Services, repository: &Repository, tag: &str) {
         let withdraw = || {
             for subject in tag_subjects(tag) {
@@ -231,7 +233,7 @@ impl<'a> RegistryRequest<'a> {
     /// Returns a copy of this request whose `repository` is the one at the registry's pull-through
     /// cache, if there is such a cache.
     pub(super) fn at_pull_through_cache(&self) -> Option<Self> {
-        let (repository, _) = Repository::from_request(
+        let (repository, _path) = Repository::from_request(
             self.client_request.pull_through_cache_request.as_ref()?,
             self.repository.when_registry_down,
         )?;
@@ -283,6 +285,8 @@ impl<'a> RegistryRequest<'a> {
         if !is_trusted {
             return None;
         }
+        // `requested_url` is the URL as the client wrote it. `url()` may be at a pull-through
+        // cache.
         let path = RegistryPath::parse(self.client_request.requested_url.path())?;
         ImageName::from_registry_path(&self.client_request.named_server.authority(), &path)
     }
@@ -324,7 +328,8 @@ impl<'a> RegistryRequest<'a> {
         }
     }
 
-    /// Identifies the client by its credentials, and by what the agent knows of its token.
+    /// Identifies the client by its credentials. A token that was fetched through the agent is
+    /// traced to the credentials for which it was issued.
     pub(super) fn principal(&self) -> Principal {
         let authorizer = &self.services.authorizer;
         authorizer.principal(&self.repository, &self.client_request.upstream_request)
@@ -367,7 +372,8 @@ impl<'a> RegistryRequest<'a> {
             task: self.task(digest),
             digest: Some(digest),
             grant,
-            // A digest names only one version, so a client that resumes cannot mix two versions.
+            // The guard keeps a client that resumes from mixing two versions. A digest names only
+            // one version, so it needs none.
             version_guard: None,
         }
     }
@@ -465,8 +471,8 @@ impl<'a> RegistryRequest<'a> {
     /// with a tag is always recorded, and one with a digest only if the manifest has no name yet.
     pub(super) fn record_image_name(&self, digest: Digest) {
         let names = self.services.blobs.image_names();
-        // For a tag, this is `repository:tag`. For a manifest that has no name yet, it is only the
-        // repository.
+        // For a request by tag, this is `repository:tag`. For a request by digest, it is the
+        // digest's name in `names`, or else only the repository.
         let name = self.client_request.requested_item(names).name;
         if self.tag().is_some() {
             names.record_image(digest, &name);

@@ -172,7 +172,7 @@ impl ContainerdSettings {
     }
 
     /// Returns the last file that has the setting that `get` reads, and the setting's effective
-    /// value.
+    /// value. If only the dump has the setting, the returned file is the main one.
     fn effective_setting<'a>(
         &'a self,
         get: impl Fn(&'a ConfigFile) -> Option<&'a str>,
@@ -290,8 +290,8 @@ impl ContainerdSettings {
     }
 
     /// Returns the edit that sets `config_path` to `certs_dir`. The edit goes into the last file
-    /// that configures the CRI plugin, or else into the first file. If there is no such file, or it
-    /// is blank, the edit writes `default_file` anew.
+    /// that configures the CRI plugin, or else into the first file. If there are no files at all,
+    /// or the chosen one is blank, the edit writes `default_file` anew.
     pub(super) fn change_for_config_path(
         &self,
         default_file: &Path,

@@ -40,7 +40,7 @@ pub(super) fn plan(root: &FsRoot, mirrors: &[&CrioMirror]) -> anyhow::Result<Opt
         }
     }
     for mirror in mirrors {
-        let name = registry_name(&mirror.registry);
+        let registry_scope = registry_name(&mirror.registry);
         let address = mirror.address.to_string();
         let host = &mirror.registry.host;
         // No wildcard for the registry's host would match the agent's address, so the scope for
@@ -50,7 +50,7 @@ pub(super) fn plan(root: &FsRoot, mirrors: &[&CrioMirror]) -> anyhow::Result<Opt
             .rmatch_indices('.')
             .map(|(dot, _)| format!("*{}", &host[dot..]));
         let settings = wildcards
-            .chain([name.clone()])
+            .chain([registry_scope.clone()])
             .filter_map(|scope| existing_scopes.get(&scope)?.as_object())
             .fold(Map::new(), override_with);
         if !settings.is_empty() {
@@ -60,7 +60,7 @@ pub(super) fn plan(root: &FsRoot, mirrors: &[&CrioMirror]) -> anyhow::Result<Opt
         // `example.org/team` becomes `AGENT_ADDRESS/team`.
         for (scope, settings) in &existing_scopes {
             let path = scope
-                .strip_prefix(&name)
+                .strip_prefix(&registry_scope)
                 .filter(|path| path.starts_with('/'));
             agent_scopes.extend(path.map(|path| (format!("{address}{path}"), settings.clone())));
         }
