@@ -13,8 +13,8 @@
 
 use std::time::Duration;
 
-/// When members poll a home, each waits at least this long times the number of members between two
-/// requests. All of them together then send that home at most a thousand requests a second.
+/// When n members poll a home, for example for a lease, each waits at least n times this long
+/// between two requests. Together they then send that home at most a thousand requests a second.
 pub const POLL_INTERVAL_PER_MEMBER: Duration = Duration::from_millis(1);
 
 /// The minimum delay before a request or notification is repeated.
@@ -45,7 +45,8 @@ pub const GONE: Duration = Duration::from_secs(2);
 /// piece, its transfer time is added.
 pub const TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long a single observation, or a single member's report, stays valid.
+/// How long a single observation stays valid, such as a measured download rate, or one member's
+/// report of an upstream's pause.
 pub const STALE: Duration = Duration::from_secs(10);
 
 /// How long a member's repeated failures or slowness are remembered. It is also the longest backoff

@@ -38,9 +38,9 @@ pub(super) struct Standby {
     /// The key that keeps the sealed URLs and tokens of clients valid from one agent to the next
     /// (see [`Inheritance`]).
     sealing_key: [u8; 32],
-    /// The sending end of the channel to the successor. The standby only waits for the channel to
-    /// close, which happens when no agent has the receiving end. If the successor is replaced in
-    /// turn, it passes that end on.
+    /// The sending end of the channel through which retired agents connect to the newest agent. The
+    /// standby only waits for the channel to close, which happens when no agent has the receiving
+    /// end. If the successor is replaced in turn, it passes that end on.
     back_channel: BackChannelSender,
     admin: Arc<AdminState>,
 }

@@ -63,10 +63,12 @@ pub async fn status(args: &StatusArgs) -> anyhow::Result<ExitCode> {
     let mut pod_problems = PodProblems::default();
 
     loop {
-        if let Some(node) = &args.pod.pod_node {
+        if let Some(node_name) = &args.pod.pod_node {
             // Only a command that runs in a pod can ask Kubernetes about the agents' pods. With
             // `--cluster`, it asks about those of all nodes.
-            pod_problems.refresh((!args.cluster).then_some(node)).await;
+            pod_problems
+                .refresh((!args.cluster).then_some(node_name))
+                .await;
         }
         let mut view = if args.cluster {
             cluster::view(args, &pod_problems).await?
@@ -74,10 +76,9 @@ pub async fn status(args: &StatusArgs) -> anyhow::Result<ExitCode> {
             node::view(args, &pod_problems).await?
         };
         // The empty list of names selects all images and models in the node's hold. The call fails
-        // if the hold is empty. Only commands that wait for an entry to be downloaded pass a
-        // `freshness`.
-        let freshness = None;
-        if let Ok(entries) = hold::fetch_entries(&args.agent, &[], freshness).await {
+        // if the hold is empty.
+        let required_freshness = None;
+        if let Ok(entries) = hold::fetch_entries(&args.agent, &[], required_freshness).await {
             let _ = writeln!(view.text, "\n{}", hold::entries_as_text(&entries));
             if !args.cluster {
                 view.json["hold"] = json!(entries);

@@ -13,8 +13,8 @@ pub trait NodeView {
 
     /// The live members in their order as homes of `task` ([`crate::rendezvous::rank_as_homes`]).
     /// An implementation may omit the end of the list. It must still return the members that a node
-    /// would try as the task's home, and those to which a home sends its state of the task
-    /// (`wire::HomeUpdate`).
+    /// would try as the task's home (the first `rendezvous::HOME_CANDIDATE_COUNT` that respond),
+    /// and those to which a home sends its state of the task (`wire::HomeUpdate`).
     fn ranked(&self, task: &TaskId) -> Vec<NodeId>;
 
     /// The number of packets received from `node`, including the transport's acknowledgements.

@@ -26,7 +26,8 @@ pub const NEIGHBOURS_MAX: usize = 48;
 pub const EXPORTERS_MAX: usize = 32;
 
 /// Limit on the batches that are requested from one peer at a time: one in transit and one waiting
-/// for the sender's link. For a prefetch, this is the limit across all peers.
+/// for the sender's link. For a prefetch, `pick` applies this limit to all peers together, so that
+/// the blobs that clients are reading get the bandwidth.
 pub const BATCHES_PER_PEER_MAX: usize = 2;
 
 /// A batch request's timeout is [`times::TIMEOUT`] plus the batch's transfer time at this rate.

@@ -45,10 +45,10 @@ impl Downloader {
         self.move_window(now);
     }
 
-    /// Moves the window along with the furthest reader. All pieces are wanted instead if the rest
-    /// of the blob must come in one response. That is so if the upstream ignores ranges or may
-    /// refuse a later request. The window stays even then if a neighbour offers the blob's last
-    /// piece, because the upstream is then not the only source of the rest.
+    /// Moves the window along with the furthest piece that a reader waits for. All pieces are
+    /// wanted instead if the rest of the blob must come in one response. That is so if the upstream
+    /// ignores ranges or may refuse a later request. The window stays even then if a neighbour
+    /// offers the blob's last piece, because the upstream is then not the only source of the rest.
     pub(super) fn move_window(&mut self, now: Instant) {
         let furthest_piece = self
             .readers
@@ -85,8 +85,8 @@ impl Downloader {
     }
 
     /// Sets the wanted pieces, where `None` means all. If they have changed, this node tells the
-    /// home with a PullPiece call. In a partial read, that call is sent at once, even if the home
-    /// has asked this node to wait.
+    /// home with a PullPiece call, which asks what to fetch next. In a partial read, that call is
+    /// sent at once, even if the home has asked this node to wait.
     fn apply_wanted_pieces(&mut self, wanted: Option<Bitmap>, now: Instant) {
         let unwanted = wanted.map(|wanted| {
             let mut unwanted = Bitmap::full(self.geometry.pieces());

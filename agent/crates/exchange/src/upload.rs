@@ -4,7 +4,7 @@
 //! `serve` accepts the streams, `turns` gives out turns, and `piece` sends pieces. [`requests`]
 //! passes the peers' requests to the node's loop, which makes the decisions. Requests that concern
 //! other parts of the agent, such as `darter why` or the `hold` list, go to the callbacks in
-//! [`Responders`]. `AnswerWhy`, `BuildNodeReport`, `ReportHold` and `ServeImages` are their types.
+//! [`Responders`].
 
 mod piece;
 pub mod requests;

@@ -63,7 +63,8 @@ impl Serialize for MemberRequest {
 /// The upstream that a member is asked to probe.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct ProbeRequest {
-    /// `scheme://host:port` of the server whose configured CA certificates the probe uses.
+    /// `scheme://host:port` of the server whose configured CA certificates the probe uses. If `url`
+    /// is that of a token service, this is the registry that uses the service.
     pub server: String,
     /// A URL to which the upstream responds without credentials.
     pub url: String,
@@ -183,7 +184,8 @@ impl MemberClient {
         self.send(member, request).await?.receive().await.ok()?
     }
 
-    /// Sends a request on a new stream, and returns the stream for the reply.
+    /// Sends a request on a new stream, ends the sending direction, and returns the stream for the
+    /// reply.
     pub async fn send(&self, member: Member, request: impl Serialize + Sync) -> Option<PeerStream> {
         let mut stream = self.open(member).await?;
         stream.send_last(&request).await.ok()?;

@@ -176,7 +176,7 @@ impl Forwarder {
         bytes_max: usize,
     ) -> Result<BufferedResponse, Failure> {
         let mut buffer = BytesMut::new();
-        // The reservation for the bytes in `buffer`, once the body has turned out to exceed it.
+        // The last reservation that was too small for the body. It accounts for `buffer`.
         let mut exceeded_reservation = None;
         let length = upstream_response
             .response
@@ -245,7 +245,8 @@ impl Forwarder {
     }
 }
 
-/// Adapts the failure of the agent's own HEAD to a client that has sent `method`.
+/// The agent may send a HEAD for a client that has sent another `method`, for example to resolve a
+/// tag. This makes the `failure` of that HEAD a valid response to the client's request.
 pub(crate) fn fix_head_failure_content_length(mut failure: Failure, method: &Method) -> Failure {
     if method != Method::HEAD
         && let Failure::ErrorResponse { response, .. } = &mut failure

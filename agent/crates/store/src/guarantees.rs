@@ -68,6 +68,7 @@ impl Guarantees {
         Some(*guarantor)
     }
 
+    /// Whether this node has yet to compare the piece's BLAKE3 digest with the one in its proof.
     pub(super) fn is_digest_unconfirmed(&self, piece: PieceIndex) -> bool {
         self.unconfirmed
             .as_ref()

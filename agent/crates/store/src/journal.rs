@@ -16,9 +16,9 @@ use darter_tracker::{Geometry, PieceDigest, PieceIndex, PieceProof, PieceSize, S
 const MAGIC: [u8; 8] = *b"darterpj";
 
 /// Replaces [`MAGIC`] for a *sparse* blob, an incomplete one of which only some ranges are wanted.
-/// This release reads both values alike. Releases up to 0.2.0 do not know this one, and so drop the
-/// blob after a downgrade, which is the purpose: with [`MAGIC`], they would allocate disk space for
-/// the blob's whole length at startup.
+/// [`read_header`] treats both values alike. The purpose is to make releases up to 0.2.0, which
+/// know only [`MAGIC`], drop the blob after a downgrade. They would otherwise allocate disk space
+/// for the blob's whole length at startup.
 const SPARSE_MAGIC: [u8; 8] = *b"darterps";
 
 /// Incremented with every change of the fields. A release that increments it must still decode

@@ -3,9 +3,9 @@
 //! the configuration's `hold` list, which names the content that a node must always have, is
 //! another owner.
 //!
-//! An intact pinned blob is evicted only on request (`Store::remove_unless_in_use`), or if evicting
-//! all unpinned blobs would not bring the cache within its limits, as when other data fills the
-//! disk.
+//! Unless it is poisoned or has no bytes yet, a pinned blob is evicted only on request
+//! (`Store::remove_unless_in_use`), or if evicting all unpinned blobs would not bring the cache
+//! within its limits, as when other data fills the disk.
 
 use std::collections::BTreeSet;
 

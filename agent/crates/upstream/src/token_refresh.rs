@@ -49,8 +49,8 @@ impl Upstream {
         range: &Range<u64>,
     ) -> Result<FollowedResponse, UpstreamError> {
         let ranges = std::slice::from_ref(range);
-        // A *cached target* is the URL to which the registry has recently redirected this request.
-        // Without one, the registry itself is asked.
+        // If the registry has recently redirected this request, it goes straight to that redirect's
+        // target. Otherwise the registry itself is asked.
         let response = self.get_ranges_via_cached_redirect(request, ranges).await?;
         if !is_refused_by_registry(&response) {
             return Ok(response);

@@ -63,8 +63,9 @@ pub(crate) struct QueuedTurn {
 
 /// The permission to send pieces.
 pub(crate) struct UploadPermit {
-    /// Receives the pieces to send, once the limit on parallel uploads allows this upload. A
-    /// few turns are given beyond that limit, so that the link never idles between two uploads.
+    /// Receives the pieces to send, which may be only a prefix of those requested. They arrive
+    /// once the limit on parallel uploads allows this upload. A few turns are given beyond that
+    /// limit, so that the link never idles between two uploads.
     pub(crate) may_start: oneshot::Receiver<PieceRange>,
     /// Never receives a value. The node's loop drops the sender when the upload must stop.
     pub(crate) must_stop: oneshot::Receiver<Infallible>,

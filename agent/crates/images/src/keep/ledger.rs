@@ -70,12 +70,13 @@ impl KeepLedger {
         }
     }
 
-    /// Inserts an order. Unless the reply is `Done`, the caller must discard the ledger, which may
-    /// have lost an order. Callers therefore insert into a clone.
+    /// Inserts an order. The reply is `Failed` if the ledger is full, or if the image has too many
+    /// manifests and blobs. Unless the reply is `Done`, the caller must discard the ledger, which
+    /// may have lost an order. Callers therefore insert into a clone.
     pub(super) fn insert(&mut self, order: KeepOrder) -> KeepReply {
         let name = order.image.name.clone();
         let order = match self.orders.remove(&name) {
-            Some(existing) => merge(existing, order),
+            Some(existing) => supersede_or_merge(existing, order),
             None => Some(order),
         };
         let Some(order) = order else {
@@ -205,12 +206,14 @@ pub(crate) fn is_attachment_name(name: &ImageName, attachment: Digest) -> bool {
     attachment_name(name, subject, attachment).as_ref() == Some(name)
 }
 
-/// Merges `new` into `existing`. Returns `None` if `existing` supersedes `new`.
-fn merge(mut existing: KeepOrder, new: KeepOrder) -> Option<KeepOrder> {
+/// Returns the order that results from two orders for one name, or `None` if `existing` supersedes
+/// `new`. For the same image, a command outranks a rule. Otherwise the later order wins, unless
+/// both agree on the image and the copies, in which case they are merged.
+fn supersede_or_merge(mut existing: KeepOrder, new: KeepOrder) -> Option<KeepOrder> {
     // An image's *root* is the manifest or index that its name points to.
     let is_same_image = existing.image.root() == new.image.root();
     if is_same_image && existing.is_by_rule != new.is_by_rule {
-        // A command outranks a rule, so `new` wins only if it is the command.
+        // `new` wins only if it is the command.
         return existing.is_by_rule.then_some(new);
     }
     if !is_same_image || existing.copies != new.copies {

@@ -94,7 +94,8 @@ impl Repository {
     }
 
     /// Returns this repository's task for a digest. No other repository shares that task, because
-    /// its ID is a hash of the repository and the digest. `domain` is that hash's domain separator.
+    /// its ID is a hash of the repository and the digest. `domain` is that hash's domain separator,
+    /// a constant that keeps the caller's kind of task apart from the repository's other kinds.
     /// Returns `None` for a SHA-512 digest.
     pub(crate) fn task(&self, domain: &str, digest: Digest) -> Option<TaskId> {
         repository_task_in_domain(domain, &self.fact_scope(), digest)
@@ -203,15 +204,11 @@ pub(super) struct AccessQuery {
 }
 
 impl AccessQuery {
-    pub(super) fn new(
-        repository: &Repository,
-        principal: &Principal,
-        item: RepositoryItem,
-    ) -> Self {
+    pub(super) fn new(repository: &Repository, client: &Principal, item: RepositoryItem) -> Self {
         Self {
             repository: repository.clone(),
-            credential: principal.credential,
-            identity: principal.identity,
+            credential: client.credential,
+            identity: client.identity,
             item,
             needs_get: false,
         }

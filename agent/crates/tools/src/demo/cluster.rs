@@ -122,10 +122,9 @@ impl LocalCluster {
             let agent_dir = cluster.directory.path().join(&name);
             std::fs::create_dir(&agent_dir)
                 .with_context(|| format!("cannot write {}", agent_dir.display()))?;
-            let interception_ca = CertificateAuthority::new(
-                &format!("{name} hijack"),
-                &[&options.registry.address.ip().to_string()],
-            )?;
+            let only_permitted_host = options.registry.address.ip().to_string();
+            let interception_ca =
+                CertificateAuthority::new(&format!("{name} hijack"), &[&only_permitted_host])?;
             create_file(
                 &agent_dir.join("hijack.crt"),
                 interception_ca.certificate_pem(),
