@@ -124,7 +124,8 @@ pub(crate) async fn run(source: SourceId, query: DnsQuery, updates: mpsc::Sender
                 }
                 // The host's resolvers may have changed, or a socket may be broken.
                 client.drop_resolver();
-                backoff.failed(rand::random())
+                let jitter = rand::random();
+                backoff.failed(jitter)
             }
         };
         tokio::select! {
@@ -148,7 +149,8 @@ fn round_delay(round: &LookupRound, backoff: &mut Backoff, jitter: f64) -> Durat
         backoff.succeeded();
         return until_refresh;
     }
-    until_refresh.min(backoff.failed(jitter))
+    let until_retry = backoff.failed(jitter);
+    until_refresh.min(until_retry)
 }
 
 #[cfg(test)]

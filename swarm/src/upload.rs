@@ -8,10 +8,10 @@
 //! members probably lack. The peer may choose another.
 //!
 //! Tasks are served round-robin. Within a task, the peer with the fewest pieces goes first.
-//! Ordering by need across all tasks would let an image's last layers, which have barely started,
+//! Applying that rule across all tasks would let an image's last layers, which have barely started,
 //! starve its first ones. The last pieces of those first layers would stay with one holder for so
-//! long that other members fetch them from the upstream again. With 16 nodes at 25 Mb/s and that
-//! order, the upstream sends 1.02 to 1.04 copies of the image, instead of 1.00 to 1.01.
+//! long that other members fetch them from the upstream again. With 16 nodes at 25 Mb/s, the
+//! upstream then sends 1.02 to 1.04 copies of the image, and with round-robin 1.00 to 1.01.
 //!
 //! The number of concurrent uploads depends on the uplink (the module `slots`) and on the
 //! round-trip time, which `crate::latency` estimates from how long peers take to respond to a turn.
@@ -39,7 +39,7 @@ pub const QUEUED_PEERS_PER_TASK_MAX: usize = 64;
 /// Limit on the entries of `Uploads::served_pieces`. Exceeding it clears all of them.
 const SERVED_COUNTERS_MAX: usize = 8192;
 
-/// Identifies a peer's request for a turn, until its upload ends.
+/// Identifies a turn, from the peer's request for it until its upload ends.
 ///
 /// The number also tells the peer which features the uploader supports. Each darter release counts
 /// its tickets up from a *base*, and a release with more features has a higher base.
@@ -321,7 +321,8 @@ impl Uploads {
     }
 
     /// The extra slots for high latency. Pieces are held in memory, so these slots are capped by
-    /// `BASE_WINDOW_BYTES`, the limit on bytes in flight that downloads use too.
+    /// `BASE_WINDOW_BYTES`, which also limits the downloads' bytes in flight on all but very fast
+    /// links.
     fn extra_slots(&self) -> usize {
         let piece_bytes_max = self
             .requests
@@ -427,9 +428,8 @@ impl Uploads {
                 .suggestions
                 .get(&request.task)
                 .is_some_and(|suggestion| suggestion.has_completed_round);
-            // Other tasks get `PIECES_SERVED_AHEAD_MAX` turns first. The timeouts with which a
-            // waiting peer detects a withheld piece allow for that many pieces to be served to
-            // others.
+            // Other tasks get `PIECES_SERVED_AHEAD_MAX` turns first. A waiting peer allows for that
+            // many pieces to be served to others before it suspects this node of withholding one.
             let penalty = if has_completed_round {
                 u64::from(PIECES_SERVED_AHEAD_MAX)
             } else {
@@ -453,9 +453,9 @@ impl Uploads {
 /// have. The node suggests them in rotation along with turns.
 ///
 /// Peers choose independently. If each took one of the rarest pieces at random, many would take the
-/// same one: with thirteen pieces, it would take 41 turns on average until every piece had been
-/// taken. In a simulation with 16 nodes, suggestions reduce the download time from 1.091 to 1.062
-/// times the shortest time that the links allow.
+/// same one. For example, 13 pieces would need 41 turns on average until each had been taken. In a
+/// simulation with 16 nodes, suggestions reduce the download time from 1.091 to 1.062 times the
+/// shortest time that the links allow.
 #[derive(Debug, Default)]
 pub struct UnsharedPieces {
     /// How often each piece was suggested.
@@ -465,8 +465,8 @@ pub struct UnsharedPieces {
 }
 
 impl UnsharedPieces {
-    /// Limit on the pieces that are candidates for suggestion. It exceeds the number of concurrent
-    /// turns, so each turn gets a different suggestion.
+    /// The most pieces that a caller passes to `set_candidates`. It exceeds the number of
+    /// concurrent turns, so each turn gets a different suggestion.
     pub const PIECES_MAX: usize = 128;
 
     /// Replaces the candidates. `pieces` must be sorted.
@@ -519,7 +519,8 @@ impl UnsharedPieces {
 /// Suggestion state for a task that this node is not pulling.
 #[derive(Debug)]
 struct SuggestionRounds {
-    /// Pieces that no peer has taken in the current round. A new round begins when none is left.
+    /// Pieces that no peer has taken or skipped in the current round. A new round begins when none
+    /// is left.
     remaining: Bitmap,
     /// Whether a round has ended, so that every piece has been taken or skipped at least once.
     has_completed_round: bool,
@@ -543,7 +544,8 @@ impl SuggestionRounds {
             && chosen.0 > 0
         {
             self.remaining.remove(suggested);
-            for skipped in suggested.0..chosen.0.min(self.remaining.pieces()) {
+            let task_piece_count = self.remaining.pieces();
+            for skipped in suggested.0..chosen.0.min(task_piece_count) {
                 self.remaining.remove(PieceIndex(skipped));
             }
         }

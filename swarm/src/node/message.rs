@@ -1,7 +1,10 @@
 //! Messages between nodes, and a node's outputs.
 //!
-//! An `Offer` is the list of a node's pieces of a task. A node opens a session by sending its own,
-//! and the peer responds with another. A `TurnTicket` identifies one turn.
+//! An `Offer` announces all pieces of a task that a node has at the start of a session. A node
+//! opens a session by sending its own, and the peer responds with another. Later pieces are
+//! announced with `NodeOutput::Have`.
+//!
+//! A `TurnTicket` identifies one turn, from the request for it until its upload ends.
 
 use darter_tracker::{ErrorKind, Geometry, NodeId, PieceIndex, PieceRange, TaskId};
 
@@ -13,12 +16,12 @@ use crate::wire::{Call, Offer, Reply};
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct RequestNumber(pub u64);
 
-/// The reason a peer gives no turn or no piece. `None` means that the peer is not to blame: it is
-/// busy, or the turn has already ended.
+/// The reason a peer gives no turn or no piece. `Some` is a failure of the peer. `None` means that
+/// the peer is not to blame: it is busy, or the turn has already ended.
 pub type PeerRefusal = Option<ErrorKind>;
 
 /// A message from one node to another about a task. [`crate::wire`] has the frames that carry it
-/// between agents. Some messages have no frame there, and are signalled by the end of a stream.
+/// between agents. Agents signal some messages, such as `SessionEnded`, by ending a stream.
 #[derive(Clone, Debug)]
 pub enum NodeMessage {
     /// A call to a home.

@@ -12,8 +12,8 @@ const SLEEP_MIN: Duration = Duration::from_millis(1);
 pub(super) struct Alarm {
     /// Notices a wake-up that comes much later than planned, as after this process was frozen.
     stall_detector: OwnStallDetector,
-    /// When `Downloader::do_due_work` last ran. It makes a full pass over the task's state.
-    advanced_at: Instant,
+    /// When `Downloader::do_due_work` last ran.
+    last_work_at: Instant,
     /// The cached deadline, or `None` if it must be recomputed.
     deadline: Option<Instant>,
 }
@@ -22,7 +22,7 @@ impl Alarm {
     pub(super) fn new(now: Instant) -> Self {
         Self {
             stall_detector: OwnStallDetector::default(),
-            advanced_at: now,
+            last_work_at: now,
             deadline: None,
         }
     }
@@ -30,7 +30,7 @@ impl Alarm {
     /// Records a call of `Downloader::do_due_work`.
     pub(super) fn record_advance(&mut self, now: Instant) {
         self.stall_detector.record_wake(now);
-        self.advanced_at = now;
+        self.last_work_at = now;
         self.deadline = None;
     }
 
@@ -51,10 +51,10 @@ impl Alarm {
     /// `SLEEP_MIN`.
     pub(super) fn set(&mut self, deadline: Instant) -> Instant {
         self.deadline = Some(deadline);
-        // `SLEEP_MIN` counts from `advanced_at`, not from now. Each call of
+        // `SLEEP_MIN` counts from `last_work_at`, not from now. Each call of
         // `Downloader::poll_timeout` comes here, so frequent calls would otherwise postpone an
         // expired deadline forever.
-        let wake_at = deadline.max(self.advanced_at + SLEEP_MIN);
+        let wake_at = deadline.max(self.last_work_at + SLEEP_MIN);
         self.stall_detector.expect_wake_by(wake_at);
         wake_at
     }

@@ -22,8 +22,8 @@ use std::time::Duration;
 
 use crate::tuning::Tuning;
 
-/// The number of uploads from which one evaluation computes the upload rate. The slowest of them is
-/// ignored, since its receiver may have slowed it down.
+/// The number of uploads from which one evaluation computes the upload rate. The one that took
+/// longest is ignored, since its receiver may have slowed it down.
 const UPLOADS_PER_EVALUATION: usize = 8;
 
 /// A member tries fewer slots if its ratio of upload to download is below this. In the lab, members
@@ -156,7 +156,7 @@ impl UploadSlots {
         let proportional_count =
             ((self.max as f64 * rate_ratio).round() as usize).clamp(self.min, self.max);
         // Skip the probe and jump to the number that is proportional to `rate_ratio`, if this at
-        // least halves the slots and no probe has shown that more slots are faster.
+        // least halves the slots and the last probe has not shown that more slots are faster.
         if proportional_count * 2 <= self.current_count && !self.probes_more_slots {
             return self.set_count(proportional_count, rate_ratio);
         }

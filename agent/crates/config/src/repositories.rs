@@ -24,7 +24,7 @@ pub struct RepositoryPolicies(Vec<(RepositoryPattern, RepositoryPolicy)>);
 pub struct RepositoryPolicy {
     /// Whether any client may pull an image from the cluster if the registry does not serve it.
     pub is_shared: bool,
-    /// The number of nodes that keep the repository's latest images.
+    /// The number of nodes that keep the repository's five most recent images.
     pub kept_copies: u8,
     /// Whether the repository's new images are unpacked before containerd pulls them. That happens
     /// during Kubernetes' rolling updates, and with `darter preheat`.
@@ -92,8 +92,8 @@ impl RepositoryPolicies {
             let Ok(reference) = ImageReference::parse_qualified(text) else {
                 continue;
             };
-            let name = reference.full_name();
-            let name = name.qualified_repository();
+            let with_defaults = reference.full_name();
+            let name = with_defaults.qualified_repository();
             if name != text {
                 warnings.push(format!(
                     "repositories: {text} matches no pull; write {name}"

@@ -13,7 +13,8 @@ use darter_swarm::wire::Note;
 use darter_tracker::TaskId;
 use darter_upstream::UpstreamRequest;
 
-/// An agent uses `Pulls` as its implementation. The proxy's tests use one with scripted failures.
+/// The proxy's access to the swarm. `Pulls` implements it in an agent, and the proxy's tests have
+/// an implementation with scripted failures.
 #[async_trait]
 pub trait BlobProvider: Send + Sync {
     /// Opens a range of a blob in the swarm. See [`pull::open`].
@@ -51,13 +52,14 @@ pub trait BlobProvider: Send + Sync {
         range: &Range<u64>,
     ) -> Result<(), PullError>;
 
-    /// Reports that a task's bytes were wrong, so that clients do not resume after them, and all
-    /// members discard any wrong copies that `evidence` lists. See [`pull::report_wrong_bytes`].
+    /// Reports that a task's bytes were wrong, so that no client resumes a download that has them,
+    /// and all members discard any wrong copies that `evidence` lists. See
+    /// [`pull::report_wrong_bytes`].
     async fn report_wrong_bytes(self: Arc<Self>, task: TaskId, evidence: Evidence);
 
-    /// Chooses between a file's ID, `task`, and `earlier`, the ID that earlier releases of darter
-    /// give the same file. See [`Pulls::choose_task_id`].
-    fn choose_task_id(&self, task: TaskId, earlier: TaskId) -> TaskId;
+    /// Chooses between two IDs of one file. `earlier` is the one that earlier releases of darter
+    /// use, and is chosen if that saves a download. See [`Pulls::choose_task_id`].
+    fn choose_task_id(&self, current: TaskId, earlier: TaskId) -> TaskId;
 
     /// Returns a *note*, a short text that the home of `name` stores for the cluster, and its age.
     /// If there is a `text`, it replaces the note first. `name` is only a key, and need not be the
@@ -112,8 +114,8 @@ impl BlobProvider for Pulls {
         pull::report_wrong_bytes(&self, task, evidence).await
     }
 
-    fn choose_task_id(&self, task: TaskId, earlier: TaskId) -> TaskId {
-        Self::choose_task_id(self, task, earlier)
+    fn choose_task_id(&self, current: TaskId, earlier: TaskId) -> TaskId {
+        Self::choose_task_id(self, current, earlier)
     }
 
     async fn read_or_write_note(self: Arc<Self>, name: TaskId, text: Option<Vec<u8>>) -> Note {

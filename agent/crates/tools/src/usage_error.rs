@@ -22,6 +22,7 @@ pub fn without_secrets(mut error: clap::Error) -> clap::Error {
         let shown = if is_about_header && quoted_argument == ContextKind::InvalidValue {
             REDACTED.to_owned()
         } else {
+            // `redact_password` also finds `USER:PASSWORD@` in a text that is not a valid URL.
             redact_urls_in(&redact_password(text))
         };
         error.insert(quoted_argument, ContextValue::String(shown));

@@ -44,10 +44,10 @@ impl RedirectCache {
         }
     }
 
-    /// Runs `send` if this is the first call for this client and URL. Any later call waits until
-    /// the first has finished, and returns `None` without running its `send`. Of many
-    /// requests that start together, only one thus asks the upstream, and the others can use the
-    /// target that it has cached.
+    /// Runs `send` if this is the first call for this URL and these credentials. Any later call
+    /// waits until the first has finished, and returns `None` without running its `send`, even if
+    /// the target has expired since. Of many requests that start together, only one thus asks the
+    /// upstream, and the others can use the target that it has cached.
     pub(super) async fn run_if_first<T>(
         &self,
         request: &UpstreamRequest,
@@ -62,7 +62,7 @@ impl RedirectCache {
         response
     }
 
-    /// Returns the target that this client was recently redirected to for this URL, and when.
+    /// Returns the target of a recent redirect for this URL and these credentials, and its time.
     pub(super) fn get(&self, request: &UpstreamRequest) -> Option<(UpstreamTarget, Instant)> {
         self.targets.get(&cache_key(request))
     }

@@ -90,15 +90,14 @@ impl Adapter for TokenRequest<'_> {
         client_request: &'a ClientRequest,
     ) -> BoxFuture<'a, Result<Description, Failure>> {
         Box::pin(async move {
-            if client_request.notes.token_form.get().is_none() {
+            // The body can be read only once, so it is saved for any further attempt.
+            let saved_body = &client_request.notes.token_form;
+            if saved_body.get().is_none() {
                 let body = Limited::new(client_request.take_body(), FORM_BYTES_MAX).collect();
                 let malformed =
                     Refusal::Malformed("the request for a token is too long, or broke off");
                 let body = body.await.map_err(|_| malformed)?;
-                client_request
-                    .notes
-                    .token_form
-                    .get_or_init(|| body.to_bytes());
+                saved_body.get_or_init(|| body.to_bytes());
             }
             let form = TokenForm::parse(client_request);
             let reply = match &self.target.realm {
@@ -199,14 +198,8 @@ impl TokenRequest<'_> {
             (Some(query), Some(_)) => format!("{realm}&{query}").parse(),
         };
         let url: Uri = url.map_err(|_| Refusal::Malformed("the query is invalid"))?;
-        let mut request = Request::new(
-            client_request
-                .notes
-                .token_form
-                .get()
-                .cloned()
-                .unwrap_or_default(),
-        );
+        let saved_body = client_request.notes.token_form.get();
+        let mut request = Request::new(saved_body.cloned().unwrap_or_default());
         *request.method_mut() = client_request.method.clone();
         *request.uri_mut() = url.clone();
         *request.headers_mut() = client_request.headers().clone();
@@ -216,11 +209,12 @@ impl TokenRequest<'_> {
             .extensions_mut()
             .insert(client_request.upstream_request.auth.clone());
         let forwarder = &self.services.forwarder;
+        let registry_url = client_request.url();
         let requested_at = Instant::now();
         let response = self
             .services
             .upstream
-            .send_without_signing_in(client_request.url(), request)
+            .send_without_signing_in(registry_url, request)
             .await;
         if let (Ok(realm), Err(UpstreamError::Dial(_))) = (Server::from_url(realm), &response) {
             // The agent cannot connect to the registry's token service, so clients may have to go
@@ -346,8 +340,8 @@ impl TokenRequest<'_> {
             registry: self.target.registry.clone(),
             name,
             // Under `when_registry_down: deny`, no challenge names the agent's realm, so no request
-            // gets here. This adapter does not distinguish the two other policies, so `Seen` stands
-            // for both.
+            // gets here. This adapter treats the policies `seen` and `allow` alike, so `Seen`
+            // stands for both.
             when_registry_down: WhenRegistryDown::Seen,
         }
     }
@@ -439,8 +433,8 @@ impl TokenRequest<'_> {
         }
         let mut repositories = Vec::new();
         for name in names {
-            // A scope may name the repository as the registry knows it (`hub/team/app`), or as the
-            // client has requested it (`team/app`). The second form is relative to `base_path`.
+            // With the `base_path` `/v2/hub`, a mirror's client says `team/app` for the registry's
+            // `hub/team/app`. A scope may have either name, so both readings are included.
             for path in [format!("{prefix}/v2/{name}"), format!("{base_path}/{name}")] {
                 // The path of a made-up manifest `x` is parsed to validate the repository's name,
                 // and to get that name in the form that `Repository::name` has.

@@ -60,11 +60,10 @@ impl ContainerdCredentials {
                         registry_name(&host) != DOCKER_HUB_NAME || host.host == DOCKER_HUB_API_HOST;
                     is_used.then_some((host, basic_header(auth_table)?))
                 });
+        let proxy_settings = darter_proxy::settings::proxy(config)?;
         Ok(Self {
             credentials: credentials.collect(),
-            sealer: Some(PasswordSealer::new(&darter_proxy::settings::proxy(
-                config,
-            )?)?),
+            sealer: Some(PasswordSealer::new(&proxy_settings)?),
         })
     }
 
@@ -74,7 +73,7 @@ impl ContainerdCredentials {
 
     /// Returns the server that the agent contacts for a registry's images, which is the registry or
     /// its pull-through cache. Also returns the credentials that containerd's configuration has for
-    /// that server.
+    /// that server. Returns `None` if it has none, or if the agent does not need them.
     pub(super) fn for_images_of(
         &self,
         registry: &HostPort,

@@ -1,4 +1,5 @@
-//! Shows the progress of several pulls: bars on a terminal, occasional lines elsewhere, or nothing.
+//! Shows the progress of several clients' image pulls: bars on a terminal, occasional lines
+//! elsewhere, or nothing.
 //!
 //! Progress goes to stderr, so that stdout has only results.
 
@@ -15,7 +16,8 @@ use crate::client::TransferProgress;
 /// Redrawing this often looks smooth, and costs next to nothing.
 const DRAW_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Without a terminal, a line is printed at each multiple of this percentage.
+/// Without a terminal, progress is rounded down to a multiple of this percentage, and a line is
+/// printed when that number grows.
 const LINE_STEP_PERCENT: u64 = 25;
 
 /// The layout of a progress bar, which fits into 80 columns.
@@ -27,7 +29,7 @@ const TEMPLATE: &str =
 pub(crate) enum DisplayMode {
     /// One bar per pull, redrawn in place.
     Bars,
-    /// One line for each quarter of a pull.
+    /// At most one line for each quarter of a pull.
     Lines,
     /// No output.
     Silent,
@@ -178,7 +180,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_line_is_written_once_for_each_quarter() {
+    async fn at_most_one_line_is_written_for_each_quarter() {
         let transfers: Vec<Arc<TransferProgress>> = (0..2).map(|_| Arc::default()).collect();
         let names = ["one".to_owned(), "two".to_owned()];
         let progress = DemoProgress::new(

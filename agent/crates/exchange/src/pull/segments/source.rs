@@ -45,18 +45,17 @@ impl UpstreamReads {
         offset: u64,
     ) -> Result<Arc<UpstreamRead>, PullError> {
         let task = claim.file.task;
-        let mut reading = lock(&self.reading);
-        reading.retain(|_, read| read.upgrade().is_some_and(|read| read.is_in_progress()));
-        let running_read = reading.get(&task).and_then(Weak::upgrade);
+        let mut reads = lock(&self.reading);
+        reads.retain(|_, read| read.upgrade().is_some_and(|read| read.is_in_progress()));
+        let running_read = reads.get(&task).and_then(Weak::upgrade);
         if let Some(running_read) = running_read.filter(|read| read.will_store(offset)) {
-            // The home sees one claim per node, and the running read still needs it. So dropping
-            // `claim` must not release the claim at the home.
-            claim.may_be_granted = false;
+            // The home sees one claim per node, and the running read still needs it.
+            claim.needs_release = false;
             return Ok(running_read);
         }
         // The limit applies only at the start of a file. Once a client has received bytes, its
         // request can no longer be forwarded to the upstream.
-        if offset == 0 && reading.len() >= UPSTREAM_READS_MAX {
+        if offset == 0 && reads.len() >= UPSTREAM_READS_MAX {
             return Err(PullError::unsuited(
                 "too many files of unknown length are being read",
             ));
@@ -80,7 +79,7 @@ impl UpstreamReads {
             undelivered,
             _job: AbortOnDropHandle::new(job),
         });
-        reading.insert(task, Arc::downgrade(&read));
+        reads.insert(task, Arc::downgrade(&read));
         Ok(read)
     }
 }
@@ -89,8 +88,8 @@ impl UpstreamReads {
 /// the home.
 pub(super) struct UpstreamClaim {
     file: SegmentedFile,
-    /// Whether a home may believe that this node has the claim.
-    may_be_granted: bool,
+    /// Whether a home may have granted the claim, and this value is responsible for releasing it.
+    needs_release: bool,
     /// Whether `UpstreamReads::begin` has started a read with this value.
     is_used_by_read: bool,
 }
@@ -101,9 +100,10 @@ impl UpstreamClaim {
         let mut claim = Self::ungranted(file);
         // If this future is cancelled during the request, the home may still grant the claim, and
         // dropping `claim` must then release it.
-        claim.may_be_granted = true;
-        claim.may_be_granted = claim.request_lease().await;
-        claim.may_be_granted.then_some(claim)
+        claim.needs_release = true;
+        let is_granted = claim.request_lease().await;
+        claim.needs_release = is_granted;
+        is_granted.then_some(claim)
     }
 
     /// Creates a claim that no home has granted. A node reads with such a claim once it has waited
@@ -111,7 +111,7 @@ impl UpstreamClaim {
     pub(super) fn ungranted(file: &SegmentedFile) -> Self {
         Self {
             file: file.clone(),
-            may_be_granted: false,
+            needs_release: false,
             is_used_by_read: false,
         }
     }
@@ -154,7 +154,7 @@ impl UpstreamClaim {
 
 impl Drop for UpstreamClaim {
     fn drop(&mut self) {
-        if !self.may_be_granted {
+        if !self.needs_release {
             return;
         }
         // The home sees one claim per node, and another client's read may still need it.
@@ -257,8 +257,8 @@ impl SegmentedFile {
     }
 
     /// Returns the stored copy of the segment at `offset`, if any. Fails if it differs from
-    /// `bytes`. That can happen, because an upstream may serve different content under the same
-    /// version.
+    /// `bytes`. That can happen, because an upstream may change a file's content without any sign
+    /// that it is a new version.
     async fn find_identical(
         &self,
         offset: u64,
