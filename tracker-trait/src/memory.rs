@@ -19,7 +19,11 @@ use crate::{
 /// How long a caller that gets neither a source nor a lease is told to wait.
 const RETRY_AFTER: Duration = Duration::from_millis(10);
 
-/// Leases never expire here. A member that stops gives up its leases with `Tracker::service_down`.
+/// Whether a caller is told to announce its task by gossip. Here every caller is.
+const SHOULD_ANNOUNCE_TASK: bool = true;
+
+/// How long a lease lasts without progress. Leases never expire here, so a member that stops must
+/// give up its leases with `Tracker::service_down`.
 const LEASE_TIMEOUT: Duration = Duration::MAX;
 
 /// The state that all members share.
@@ -153,8 +157,7 @@ impl Tracker for MemoryTracker {
             task: request.task,
             geometry: task.geometry,
             neighbours,
-            // Every member is told to announce the task by gossip.
-            advertise: true,
+            advertise: SHOULD_ANNOUNCE_TASK,
             leases,
         })
     }
@@ -174,7 +177,8 @@ impl Tracker for MemoryTracker {
         let geometry = task.geometry.ok_or(not_registered)?;
         task.add_pieces(self.me, request.have.as_ref());
         let caller_pieces = &task.members[&self.me];
-        if caller_pieces.len() == geometry.pieces() as usize {
+        let caller_has_all_pieces = caller_pieces.len() == geometry.pieces() as usize;
+        if caller_has_all_pieces {
             return Ok(PullPieceResponse::Finish { geometry });
         }
         let missing: Vec<PieceIndex> = (0..geometry.pieces())
@@ -205,8 +209,9 @@ impl Tracker for MemoryTracker {
         let leasable = missing
             .into_iter()
             .find(|piece| !leased.contains(piece) && task.find_holder(self.me, *piece).is_none());
+        let can_fetch_from_upstream = request.can_fetch;
         if let Some(piece) = leasable
-            && request.can_fetch
+            && can_fetch_from_upstream
         {
             return Ok(PullPieceResponse::Lease(task.issue_lease(self.me, piece)));
         }
@@ -219,7 +224,8 @@ impl Tracker for MemoryTracker {
         Ok(PullPieceResponse::Wait {
             retry_after: RETRY_AFTER,
             neighbours,
-            // No registry is paused. `Added` wraps a field that older messages lack.
+            // No registry is paused. `Added` is the `Option` for a field that the messages of
+            // earlier releases lack.
             paused: Added::default(),
         })
     }
@@ -251,10 +257,11 @@ impl Tracker for MemoryTracker {
         };
         Ok(ReportPieceResponse {
             lease,
-            advertise: true,
+            advertise: SHOULD_ANNOUNCE_TASK,
         })
     }
 
+    // The calling member leaves the task.
     async fn service_down(
         &self,
         _node: NodeId,
@@ -267,7 +274,7 @@ impl Tracker for MemoryTracker {
         Ok(())
     }
 
-    // The "client" in the request's name is the calling member.
+    // The calling member complains about a peer. It is the "client" in the request's name.
     async fn report_error(
         &self,
         _node: NodeId,

@@ -33,6 +33,7 @@ pub enum FlightResult<T, R> {
 /// The pending requests. There are never more of them than callers, because a request is removed
 /// when its last caller leaves.
 pub struct SingleFlight<K, T> {
+    /// The newest pending request for each key, unless it has been closed to new waiters.
     requests: Mutex<HashMap<K, Arc<SharedRequest<T>>>>,
     /// How long a caller waits for another caller's request before it sends its own.
     wait_max: Duration,

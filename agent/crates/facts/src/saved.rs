@@ -11,7 +11,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 /// Reads a value. A missing or unreadable file yields the default. The body is decoded as `T`
-/// whichever format version the file has, so all versions must encode the value alike.
+/// in every format version up to the current one, so they must all encode the value alike.
 pub fn read<T: DeserializeOwned + Default>(file: SavedFile, directory: &Path) -> T {
     let parse = |_version, body: &[u8]| {
         let (value, rest) = postcard::take_from_bytes(body).ok()?;

@@ -59,22 +59,25 @@ impl ImageSearch {
         }
     }
 
-    /// Returns the most recently named image that has the tag in `name`, or that contains a
-    /// manifest or blob with the digest in `name`. This node runs the survey if it is the home, or
-    /// if the home does not reply.
+    /// Returns an image that has the tag in `name`, or that contains a manifest or blob with the
+    /// digest in `name`. This node runs the survey if it is the home, or if the home does not
+    /// reply.
     ///
-    /// An image is *named* when containerd points the name at it, or when the registry confirms
-    /// that the name points to it.
+    /// Of several such images, it returns the one with the latest `named_at`: the time at which
+    /// containerd pointed the image's name at it, or at which the registry confirmed that name.
     pub(crate) async fn latest_in_cluster(&self, name: &ImageName) -> Option<Image> {
         match self.query_home(name).await {
-            Some(found) => found.filter(|image| image.resolve(name).is_some()),
+            Some(found) => {
+                let matches_name = |image: &Image| image.resolve(name).is_some();
+                found.filter(matches_name)
+            }
             None => self.latest_from_all_members(name).await,
         }
     }
 
-    /// Like [`Self::latest_in_cluster`], for a client that is about to pull the image. This also
-    /// records the image as facts, so that this node can serve it too, and remembers the image for
-    /// [`Self::recently_found`].
+    /// Like [`Self::latest_in_cluster`], for a client that is about to pull an image of a shared
+    /// repository. This also records the image as facts, so that this node can serve it too, and
+    /// remembers the image for [`Self::recently_found`].
     pub(crate) async fn find_and_record(&self, name: &ImageName) -> Option<Image> {
         let image = self.latest_in_cluster(name).await?;
         recorded::record_shared_image(&self.inventory.facts, &image);

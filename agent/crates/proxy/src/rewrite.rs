@@ -150,10 +150,10 @@ pub(crate) fn ask_for_rewritable_response(headers: &mut HeaderMap) {
     headers.remove(RANGE);
 }
 
-/// Decompresses a response, and applies `edit` to each of its entries. A rewritten entry depends
-/// only on the original entry, so the result changes only when the page does, and the upstream's
-/// `ETag` and `Last-Modified` remain valid. The body passes unchanged if the status is not 200, or
-/// if it is compressed with anything but gzip.
+/// Decompresses a response, and applies `edit` to each of its entries. `edit` must always rewrite
+/// the same entry alike. The result then changes only when the page does, so the upstream's `ETag`
+/// and `Last-Modified` remain valid. The body passes unchanged if the status is not 200, or if it
+/// is compressed with anything but gzip.
 pub(crate) fn edit_entries(
     mut response: Response<ResponseBody>,
     scanner: EntryScanner,
@@ -197,7 +197,8 @@ pub(crate) fn edit_entries(
             let output = rewriter.push(&input).into();
             Ok(Some((output, Some((reader, rewriter)))))
         });
-        body::streamed(chunks, None)
+        let length = None;
+        body::streamed(chunks, length)
     })
 }
 

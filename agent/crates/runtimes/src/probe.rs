@@ -36,10 +36,11 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 const CA_IMPORT_TIMEOUT: Duration = Duration::from_secs(15);
 const CA_IMPORT_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Checks that the agent is ready, that every registry responds through it, and that the manifest
-/// of the image in `--probe` is available. Returns the configured hosts that turn out not to be
-/// registries, each with an explanation. `has_new_cas` says that `darter node configure` has just
-/// changed the CAs that the agent imports from the runtime.
+/// Checks that the agent is ready, that each registry for which the runtime is being configured
+/// responds through the agent, and that the manifest of the image in `--probe` is available.
+/// Returns the hosts that turn out not to be registries, each with an explanation. `has_new_cas`
+/// says that `darter node configure` has just changed the CAs that the agent imports from the
+/// runtime.
 pub(super) async fn run(
     setup: &RuntimeSetup<'_>,
     has_new_cas: bool,
@@ -76,16 +77,17 @@ pub(super) async fn run(
             }
             sleep(CA_IMPORT_POLL_INTERVAL).await;
         };
+        let is_named_on_command_line = setup
+            .args
+            .registries
+            .contains(&RegistryChoice::One(host.clone()));
         match status {
             // A 401 shows that the registry is reachable.
             StatusCode::OK | StatusCode::UNAUTHORIZED => {}
             // The agent's configuration may also name plain web servers. Such a host is an error
             // only if `--registry` names it.
             StatusCode::NOT_FOUND | StatusCode::FORBIDDEN | StatusCode::METHOD_NOT_ALLOWED
-                if !setup
-                    .args
-                    .registries
-                    .contains(&RegistryChoice::One(host.clone())) =>
+                if !is_named_on_command_line =>
             {
                 let explanation = format!(
                     "left out: {name} answers /v2/ with {status}, so it is treated as a file \
@@ -255,7 +257,7 @@ pub(super) fn mirror_client(
     Ok(RegistryClient::direct(address, tls.transpose()?))
 }
 
-/// Returns a client for the agent's admin port.
+/// Returns a client for the agent's admin port. `AdminArgs` has the methods that send requests.
 pub(super) fn admin_port_client(setup: &RuntimeSetup<'_>) -> AdminArgs {
     AdminArgs {
         admin: local_address(setup.config.admin.listen),

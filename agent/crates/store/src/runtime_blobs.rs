@@ -13,10 +13,14 @@
 //! restarts. The blob then behaves like any other, but uses no cache space. It disappears when the
 //! runtime deletes it.
 //!
-//! A task's id is usually just the blob's digest. It may also include an upstream that claims to
-//! have that digest (`TaskId::claimed`). Such a task becomes a runtime blob only by an offload.
-//! One file can have such a task for each upstream, so a client could add any number of them. They
-//! are therefore the only runtime blobs that are evicted, which leaves the runtime's file in place.
+//! A task's id is usually just the blob's digest. If the upstream is untrusted, the id also
+//! includes that upstream, which only claims to have the blob (`TaskId::claimed`). Such a task
+//! becomes a runtime blob only by an offload. One file can have such a task for each upstream, so a
+//! client could add any number of them. They are therefore the only runtime blobs that are evicted,
+//! which leaves the runtime's file in place.
+//!
+//! `TaskId::digest` returns the whole id in the form of a `Digest`, and `TaskId::blob` converts
+//! that back. The digest of the blob's bytes is `TaskId::content`.
 //!
 //! Runtime blobs and the blobs in the files of held folders (`held_files`) are together called
 //! *external*. The *index* is the store's table of all blobs.
@@ -187,8 +191,8 @@ impl Store {
     }
 
     /// Imports a runtime blob: reads and verifies it, and signs each piece with `sign`. Returns
-    /// `false` if the store has obtained the blob meanwhile. The bytes that it reads count towards
-    /// `read_rate_limit`.
+    /// `false` if the store has obtained the blob meanwhile, or a pull is writing it. The bytes
+    /// that it reads count towards `read_rate_limit`.
     ///
     /// # Errors
     /// [`StoreError::Poisoned`] if it does not match its digest, [`StoreError::Gone`] if the
@@ -238,11 +242,17 @@ impl Store {
             return Err(StoreError::Poisoned);
         }
         let store = Arc::clone(self);
-        let midstates = midstate_records.write_into(Vec::new());
+        let encoded_midstates = midstate_records.write_into(Vec::new());
         let held_file_location = None;
         self.context
             .run_blocking(move || {
-                store.insert_external(task, geometry, &proofs, &midstates, held_file_location)
+                store.insert_external(
+                    task,
+                    geometry,
+                    &proofs,
+                    &encoded_midstates,
+                    held_file_location,
+                )
             })
             .await?
     }
@@ -329,7 +339,8 @@ impl Store {
     ///
     /// After an error the blob is unchanged. `StoreError::Poisoned` then means that the runtime's
     /// file is wrong. `StoreError::Gone` means that the runtime's file is missing, or that the blob
-    /// may no longer be offloaded.
+    /// may no longer be offloaded. `StoreError::Full` can also mean that the store has
+    /// `RUNTIME_BLOBS_MAX` runtime blobs.
     pub(super) fn offload(
         &self,
         blob: &Blob,
@@ -411,6 +422,7 @@ impl Store {
         if let Ok(files) = &result {
             let mut open_files = lock(&blob.files);
             blob.with_state(|state| state.area = CacheArea::External);
+            // Damage that a reader finds in the old files must not count against the blob.
             cache_files.set_replaced();
             // The disk gets the space of the old files back only when their readers close them.
             cache_files.count_space_until_closed(&self.context.deleted_open_file_space);

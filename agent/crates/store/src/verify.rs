@@ -3,13 +3,13 @@
 //! No other module can construct a `VerifiedPiece` or a `VerifiedRange`. The write path requires a
 //! `VerifiedPiece` and the read path a `VerifiedRange`, so unverified bytes cannot reach the disk,
 //! a peer or a client of the cache. The exception is bytes that a reader passes on straight from
-//! the upstream, which are compared with their piece afterwards (see `read`).
+//! the upstream, which are compared with their piece afterwards (see the module `read`).
 //!
 //! A piece's *proof* has its BLAKE3 digest, signed by the member that fetched it from the upstream.
 //! A piece is checked against that digest on arrival, and again when it is read from the disk,
-//! unless it was verified recently (see `checks`). The module `memory` has a cache of recently
-//! received pieces. Those have not been read from disk, and are not checked again. The SHA-256 or
-//! SHA-512 of the whole blob is computed incrementally, from memory where possible.
+//! unless it was verified recently (see the module `checks`). The module `memory` has a cache of
+//! recently received pieces. Those have not been read from disk, and are not checked again. The
+//! SHA-256 or SHA-512 of the whole blob is computed incrementally, from memory where possible.
 //!
 //! Whoever passes a piece to the store must first verify either the proof's own signature or the
 //! voucher of a guarantor (see `guarantees`). The guarantor may also vouch for the piece's
@@ -39,11 +39,12 @@ pub struct HashedBytes {
     bytes: Bytes,
     digest: PieceDigest,
     pub(super) midstates: Option<PieceMidstates>,
+    /// Which member's voucher covers the piece, and what that member has vouched for.
     pub(super) guarantee: Option<Guarantee>,
 }
 
-/// Runs `work`, which hashes `length` bytes. Up to 256 KiB are hashed on the calling thread, which
-/// is faster than waking a thread. Longer input is hashed on one of tokio's blocking threads.
+/// Runs `work`, which hashes `length` bytes. Up to `CHUNK_BYTES` are hashed on the calling thread,
+/// which is faster than waking a thread. Longer input is hashed on one of tokio's blocking threads.
 ///
 /// # Errors
 /// [`StoreError::Stopped`] if tokio is shutting down.
@@ -80,10 +81,10 @@ impl HashedBytes {
 
     /// Hashes a piece of `task` that a peer has sent with `proof`.
     ///
-    /// `start_states` are the midstates that the peer has sent. If the bytes match them and a
-    /// member has vouched for them, BLAKE3 is skipped, so the piece is hashed only once. Wrong
-    /// `start_states` are ignored: they do not prove that the peer is dishonest, because its disk
-    /// may have damaged them.
+    /// `start_states` are the midstates that the peer has sent: the SHA-256 state before each
+    /// eighth of the piece. If the bytes match them and a member has vouched for them, BLAKE3 is
+    /// skipped, so the piece is hashed only once. Wrong `start_states` are ignored: they do not
+    /// prove that the peer is dishonest, because its disk may have damaged them.
     ///
     /// `find_guarantor` looks up the member that has vouched for the proof. Its argument is `None`,
     /// or the SHA-256 states before and after the piece. With the states, it finds only a member
@@ -97,10 +98,10 @@ impl HashedBytes {
         find_guarantor: impl Fn(Option<[StateBytes; 2]>) -> Option<NodeId>,
     ) -> Self {
         let states = start_states.and_then(|states| Midstates::from_start_states(states, &bytes));
-        // `content()` is the expected digest of the task's bytes. A task without that digest has
-        // midstates only if it is a part of a file. They are then states of the whole file's
-        // SHA-256.
-        let midstates = states.map(|states| match task.content() {
+        let expected_task_digest = task.content();
+        // A task without an expected digest has midstates only if it is a part of a file. They are
+        // then states of the whole file's SHA-256, and `for_part` adds a CRC of the bytes to them.
+        let midstates = states.map(|states| match expected_task_digest {
             Some(_) => PieceMidstates::for_blob(states),
             None => PieceMidstates::for_part(states, std::slice::from_ref(&bytes)),
         });
@@ -148,7 +149,8 @@ impl HashedBytes {
     }
 }
 
-/// A piece whose bytes match the proof that they came with.
+/// A piece whose bytes match the proof that they came with, or for which a member vouches that they
+/// do.
 #[derive(Clone)]
 pub(super) struct VerifiedPiece {
     index: PieceIndex,

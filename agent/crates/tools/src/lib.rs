@@ -4,9 +4,9 @@
 //!
 //! This crate is internal: its items may change in any release.
 //!
-//! The commands download through an agent as any other client does. [`hub`] decides which model hub
-//! a command asks. [`revision`] lists and selects the files of a model, for `get` and for the
-//! agent.
+//! The commands download through an agent as any other client does. [`hub`] decides whether a
+//! model comes from huggingface.co or from another hub. [`revision`] lists and selects the files of
+//! a model, for `get` and for the agent.
 //!
 //! [`keys`] implements `darter gen-ca` and `darter secret`. All commands can use [`admin_client`]
 //! for an agent's admin port, [`advice`] for the hints in error messages, [`usage_error`] to report

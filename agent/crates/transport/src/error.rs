@@ -31,8 +31,8 @@ pub const FRAME_BYTES_MAX: usize = 128 * 1024;
 /// Range of the QUIC error codes that carry a TLS alert (RFC 9001, section 4.8).
 const TLS_ALERTS: std::ops::Range<u64> = 0x100..0x200;
 
-/// The reason communication with a peer failed. The transport keeps working after every error
-/// except [`Self::TransportClosed`].
+/// The reason that the transport could not start, or that communication with a peer failed. Once
+/// started, the transport keeps working after every error except [`Self::TransportClosed`].
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum NetError {
     /// The listen address cannot be bound. The operator has to fix it. Nothing was started.

@@ -68,7 +68,8 @@ pub(super) fn create_tls_credentials(node_key: &NodeKey) -> Result<TlsCredential
     let pkcs8 = PrivatePkcs8KeyDer::from(node_key.pkcs8().map_err(|_| CertifyError)?);
     let key_pair = rcgen::KeyPair::from_pkcs8_der_and_sign_algo(&pkcs8, &rcgen::PKCS_ED25519)
         .map_err(|_| CertifyError)?;
-    let certificate = build_certificate(&node_key.signer(), &key_pair)?;
+    let public_identity = node_key.signer();
+    let certificate = build_certificate(&public_identity, &key_pair)?;
     Ok(TlsCredentials {
         certificate,
         key: PrivateKeyDer::Pkcs8(pkcs8),

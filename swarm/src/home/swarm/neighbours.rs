@@ -48,7 +48,7 @@ impl Swarm {
         // once (see the module `bridge`). `caller` also gets some members that have registered with
         // the other homes and not here, so that pieces pass between the homes' groups of members.
         // If this process has stalled (it was frozen or starved of CPU), a member may have moved to
-        // another home meanwhile. So only a registration since the last stall counts.
+        // another home meanwhile. So a registration from before a stall does not count.
         let has_registered_here = |node: &NodeId| {
             self.members
                 .get(node)

@@ -76,7 +76,7 @@ struct ByteCounts {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum UpstreamReason {
     /// The cache has stopped storing a blob that peers were sending, and the rest of the blob is
-    /// pulled in parts.
+    /// pulled in parts. Parts are tasks of their own, which those peers may not have.
     DiskSlow,
     /// Peers did not deliver a piece within the time that a client's response may wait for it.
     PeersSlow,
@@ -149,8 +149,8 @@ impl ByteAccount {
     ) {
         let mut counts = lock(&self.counts);
         let since = counts.sampled_at.replace(now).unwrap_or(pull_started_at);
-        // Samples come twice per `times::PULSE`, but only while the pull needs a piece. A longer
-        // gap was therefore not spent waiting, and counts as only one `PULSE`.
+        // Samples come twice per `times::PULSE`, but only while the pull needs a piece. A gap of
+        // more than one `PULSE` was therefore not all spent waiting, and counts as one `PULSE`.
         let elapsed = now.saturating_duration_since(since).min(times::PULSE);
         counts.waits.add(wait, elapsed.as_millis() as u64);
     }
@@ -161,7 +161,7 @@ impl ByteAccount {
 
     /// Copies the counts of the pull of a `truncated` blob: one that the cache has stopped storing
     /// because the disk is slow. `self` is the account of the download that reads the rest of that
-    /// blob in parts (see `task::slow_disk`).
+    /// blob in parts (see `pull::task::slow_disk`).
     pub(super) fn copy_from_truncated(&self, truncated: &Self) {
         *lock(&self.counts) = lock(&truncated.counts).clone();
         if self.received().from_peers > 0 {

@@ -3,8 +3,8 @@
 //! from the swarm.
 //!
 //! [`source`] reads the upstream and stores the segments. The home lets one member at a time do
-//! that, and its permission is the *claim*. The module `readers` lists this node's running reads of
-//! upstreams, and not its responses to clients. `proxy::file` decides which files may be shared.
+//! that, and its permission is the *claim*. The module `readers` lists the files that this node is
+//! reading from their upstreams. `proxy::file` decides which files may be shared.
 //!
 //! A segment's offset determines its length, so every member splits a file alike. Only the last
 //! segment is shorter than its offset implies. A short segment thus marks the end of the file. Each
@@ -68,7 +68,7 @@ const UPSTREAM_FAILURES_MAX: u32 = 4;
 const CHUNKS_AHEAD: usize = 4;
 
 /// The delay before a failed read of the upstream is repeated, which doubles with each further
-/// failure. It is also the fixed delay after an attempt at the peers has returned an error.
+/// failure. It is also the fixed delay after a fetch from peers has returned an error.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Opens a file of unknown length. `task` identifies the file's version that `upstream_request`
@@ -150,8 +150,14 @@ impl SegmentedFile {
         // both.
         let summary =
             download_statistics.summarize([name.clone(), name], length, started_at.elapsed());
-        let status_page_snapshot = None;
-        ended::report(pulls, &self.task, summary, &outcome, status_page_snapshot);
+        let piece_map_for_status_page = None;
+        ended::report(
+            pulls,
+            &self.task,
+            summary,
+            &outcome,
+            piece_map_for_status_page,
+        );
         if let Err(error) = outcome {
             // The client may be gone.
             let _ = client.send(Err(error)).await;
@@ -164,7 +170,8 @@ impl SegmentedFile {
     fn discard(&self) {
         let store = &self.pulls.context.store;
         let mut offset = 0;
-        while store.peek(&self.segment_id(offset)).is_some() {
+        let is_stored = |offset: u64| store.peek(&self.segment_id(offset)).is_some();
+        while is_stored(offset) {
             store.discard_and_notify_subscribers(&self.segment_id(offset));
             // The padding byte does not count towards the offsets.
             offset += full_segment_length(offset, self.pulls.sizes()) - 1;
@@ -317,12 +324,9 @@ impl SegmentDelivery {
             }
             if attempts < PEER_ATTEMPTS_MAX {
                 attempts += 1;
+                let whole_file_download = Some(self.file.download.clone());
                 match pulls
-                    .fetch_from_peers_counting_towards(
-                        segment,
-                        length,
-                        Some(self.file.download.clone()),
-                    )
+                    .fetch_from_peers_counting_towards(segment, length, whole_file_download)
                     .await
                 {
                     // The client has received nothing yet. So after this error, the proxy can still

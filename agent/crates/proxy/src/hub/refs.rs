@@ -43,7 +43,7 @@ impl HubRefs {
 
     /// Returns up to `NAMES_MAX` pairs of a branch's or tag's name and its commit, `main` first. A
     /// name that looks like a commit hash is left out. Facts are stored by revision, so the fact
-    /// about that name would replace the fact about the commit with that hash.
+    /// about that name would replace the fact that the commit with that hash exists.
     pub(super) fn names_with_commits(&self) -> Vec<(String, String)> {
         let Self(document) = self;
         let lists = LIST_KEYS.iter().filter_map(|key| document[key].as_array());
