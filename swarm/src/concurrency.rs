@@ -112,11 +112,11 @@ impl Concurrency {
 
     /// Returns a separate controller for the credentials that have just been rate-limited. Call it
     /// after `record` has halved the runs. Both controllers keep the halved number: the new one
-    /// until `limited_until`, and `self`, which serves all other credentials, only for
-    /// `times::STALE`.
+    /// until `limited_until`, and `self`, which serves all other credentials, only until the time
+    /// in `reduced`.
     ///
     /// Returns `None` if other credentials are limited already, since the limit then seems to apply
-    /// to all credentials.
+    /// to all credentials. `self` then stays rate-limited.
     pub(crate) fn split_off_limited(&mut self, now: Instant) -> Option<Self> {
         let earlier_limit_end =
             std::mem::replace(&mut self.limited_until_at_last_split, self.limited_until);
@@ -156,7 +156,8 @@ impl Concurrency {
             self.halved_at = Some(now);
             runs = runs.div_ceil(2);
         }
-        self.reduced = Some((runs.min(open_runs.max(1)), now + times::STALE));
+        let reduced_until = now + times::STALE;
+        self.reduced = Some((runs.min(open_runs.max(1)), reduced_until));
         let limited_time = pause.saturating_mul(LIMITED_TIME_FACTOR);
         let until = now + limited_time.clamp(times::STALE, times::BACKOFF_MAX);
         self.limited_until = self.limited_until.max(Some(until));

@@ -62,15 +62,17 @@ pub(super) async fn preheat_and_pin(
     progress: &PreheatProgress,
 ) -> Result<Vec<(TaskId, u64)>, HoldError> {
     let preheats = &context.preheats;
-    let mut downloads = job
-        .run(preheats, &PreheatLocks::default(), progress)
-        .await?;
+    // The locks order a preheat's commands to other nodes. This preheat is only for this node, so
+    // it need not share them with other preheats.
+    let unshared_locks = PreheatLocks::default();
+    let mut downloads = job.run(preheats, &unshared_locks, progress).await?;
     // `downloads` omits what the swarm cannot share, and so may be empty. An image then still has
     // something to pin, because its manifests are added below.
     if downloads.is_empty() && !matches!(source, HoldSource::Image(_)) {
         return Err(uncacheable_error());
     }
-    // This list is empty unless the entry's image is to be unpacked.
+    // This list has one item, for this node, if the entry's image is to be unpacked. Otherwise it
+    // is empty.
     let unpack_states = lock(&progress.unpack).clone();
     if unpack_states
         .iter()
@@ -96,7 +98,8 @@ pub(super) async fn preheat_and_pin(
     pin_and_write_to_disk(context, entry_name, downloads).await
 }
 
-/// Pins an entry's downloads and writes them to the disk. Returns them without duplicates.
+/// Pins those of an entry's downloads that are cached, and writes them to the disk. Returns all the
+/// downloads, without duplicates.
 pub(super) async fn pin_and_write_to_disk(
     context: &HoldContext,
     entry_name: &str,
@@ -117,7 +120,7 @@ pub(super) async fn pin_and_write_to_disk(
     }
     let downloads = Vec::from_iter(downloads);
     replace_pins_and_check_cached(context, entry_name, &downloads);
-    for task in cached_tasks(context, &downloads) {
+    for task in stored_tasks_of(context, &downloads) {
         store.persist(&task).await?;
     }
     Ok(downloads)
@@ -132,7 +135,7 @@ pub(super) fn replace_pins_and_check_cached(
 ) -> bool {
     let store = &context.preheats.store;
     let pulls = &context.preheats.pulls;
-    store.replace_pins_of(entry_name, cached_tasks(context, downloads));
+    store.replace_pins_of(entry_name, stored_tasks_of(context, downloads));
     downloads
         .iter()
         .all(|(task, length)| pulls.tasks_if_fully_cached(*task, *length).is_some())
@@ -146,7 +149,7 @@ pub(super) async fn unpin_and_evict(
     downloads: &[(TaskId, u64)],
 ) {
     let store = context.preheats.store.clone();
-    let tasks = cached_tasks(context, downloads);
+    let tasks = stored_tasks_of(context, downloads);
     store.replace_pins_of(entry_name, BTreeSet::new());
     let evict = context.run_disk_work(move |_| {
         for task in &tasks {
@@ -162,7 +165,7 @@ pub(super) async fn unpin_and_evict(
 
 /// Returns the tasks under which the cache has `downloads`. A large file may be cached as its
 /// parts, which have a task each. A download that is not fully cached is left out.
-fn cached_tasks(context: &HoldContext, downloads: &[(TaskId, u64)]) -> BTreeSet<TaskId> {
+fn stored_tasks_of(context: &HoldContext, downloads: &[(TaskId, u64)]) -> BTreeSet<TaskId> {
     let cached = |(task, length): &(TaskId, u64)| {
         context.preheats.pulls.tasks_if_fully_cached(*task, *length)
     };

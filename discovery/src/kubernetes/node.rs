@@ -83,6 +83,7 @@ pub async fn untaint(node: &str, key: &str, kubeconfig: Option<&Path>) {
         if is_registered {
             return;
         }
+        // A node that is not registered yet counts as a failed attempt, which lengthens the delay.
         let jitter = rand::random();
         let delay = backoff.failed(jitter);
         sleep(delay).await;

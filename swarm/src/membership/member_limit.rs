@@ -10,10 +10,11 @@ use std::time::{Duration, Instant};
 
 use foca::{Codec as _, Header, PostcardCodec, State, Timer};
 
+use super::Membership;
 use super::identity::SwimIdentity;
 use super::limits::MEMBERS_MAX;
+use super::paths::retain_members;
 use super::seal::DropReason;
-use super::{Membership, paths};
 
 /// Minimum interval between warnings about the limit.
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
@@ -78,6 +79,6 @@ impl Membership {
         if !self.knows_address_of(&header.src) {
             return Err(DropReason::LimitReached);
         }
-        paths::retain_members(message, |member| self.knows_address_of(member))
+        retain_members(message, |member| self.knows_address_of(member))
     }
 }

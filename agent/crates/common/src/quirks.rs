@@ -68,8 +68,9 @@ pub enum Quirk {
     IgnoresCertsDForTokens,
     /// The client speaks S3, whether or not it signs its requests.
     SpeaksS3,
-    /// The client closes a connection on which no bytes arrive for a while. It ignores interim
-    /// (1xx) responses, so the agent can send those as *heartbeats* to keep the connection open.
+    /// The client closes a connection on which no bytes arrive for a while. It accepts interim
+    /// (1xx) responses and counts their bytes, so the agent can send those as *heartbeats* to keep
+    /// the connection open.
     NeedsHeartbeats,
     /// The client gives up on a request after 3 s.
     ShortTimeout,

@@ -1,7 +1,7 @@
 //! Walks the parsed YAML tree and collects schema violations: unknown keys, duplicate keys and
 //! values of the wrong type.
 //!
-//! An invalid value is reported once and then treated as unset, so that reading continues.
+//! An invalid value is reported once and then read as `None`, so that reading continues.
 //! A check that involves several keys tests whether each is present, not whether it parsed. An
 //! invalid key is therefore not also reported as missing.
 //!
@@ -86,7 +86,7 @@ impl<'a> TreeReader<'a> {
         self.root.at_path(path)
     }
 
-    /// Returns whether a key from the table is present and not null.
+    /// Returns whether a key from the table is present and not null, even if its value is invalid.
     pub(super) fn is_set(&self, path: &str) -> bool {
         self.root.non_null_at_path(path).is_some()
     }

@@ -43,6 +43,7 @@ pub async fn text_from_containerd(
     let records = wanted.map(|image| ImageRecord {
         name: image.name,
         named_at: image.updated_at,
+        // The root is the descriptor of the image's index, or of its only manifest.
         root: image.root,
     });
     Ok(serde_json::to_string(&newest_records(records.collect()))?)

@@ -61,8 +61,9 @@ use crate::open::{self, SWARM_FILE_BYTES_MIN};
 use crate::outcome::{Failure, Outcome, Refusal, Reply, ServedFrom};
 use crate::range::{self, RangeRequest, RangeSpec};
 
-/// A range up to this length is forwarded once the store has begun to send it, since most of it
-/// would arrive even if the agent dropped the response. The cache may get a copy.
+/// If the store responds to a signed range with its bytes, and not with a 304, a range up to this
+/// length is forwarded to the client, and the cache may get a copy. Dropping that response to use
+/// the swarm would save little, since most of its bytes would arrive anyway.
 const FORWARDED_BYTES_MAX: u64 = 4 << 20;
 
 /// The longest signed range that the swarm serves. A pull fetches all of it, however little its
@@ -158,6 +159,7 @@ impl Adapter for S3Request<'_> {
                     self.write_note(signature.signer, no_description);
                 }
             });
+            // The reply is complete, so the pipeline has nothing left to open.
             Ok(reply?.into())
         })
     }
@@ -309,6 +311,7 @@ impl S3Request<'_> {
                 };
                 response = documents::copy_while_streaming(self.services, response, cache_copy);
             }
+            // "First" means that the agent had no usable description of the object yet.
             let served_from =
                 ServedFrom::Missed(MissReason::Small, "a first range up to 4 MiB".to_owned());
             return Ok(Reply::new(response, served_from));
@@ -333,15 +336,15 @@ impl S3Request<'_> {
         if is_strict.is_some_and(|is_strict| is_strict.get() == Some(&false)) {
             return None;
         }
-        let name = versionless_id(&self.client_request.upstream_request, signer);
+        let note_key = versionless_id(&self.client_request.upstream_request, signer);
         let no_new_text = None;
-        let (text, ..) = self
+        let (encoded_description, ..) = self
             .services
             .blobs
             .clone()
-            .read_or_write_note(name, no_new_text)
+            .read_or_write_note(note_key, no_new_text)
             .await;
-        postcard::from_bytes(&text).ok()
+        postcard::from_bytes(&encoded_description).ok()
     }
 
     /// Returns whether the store refuses an unsigned request that names the current version of
@@ -369,8 +372,8 @@ impl S3Request<'_> {
     fn write_note(&self, signer: &str, description: Option<&ObjectVersion>) {
         let text = description.and_then(|object| postcard::to_stdvec(object).ok());
         let blobs = self.services.blobs.clone();
-        let name = versionless_id(&self.client_request.upstream_request, signer);
-        let send = blobs.read_or_write_note(name, Some(text.unwrap_or_default()));
+        let note_key = versionless_id(&self.client_request.upstream_request, signer);
+        let send = blobs.read_or_write_note(note_key, Some(text.unwrap_or_default()));
         self.state.pending_notes.spawn(send.map(drop));
     }
 
@@ -386,9 +389,14 @@ impl S3Request<'_> {
         if !might_resume_any_version(client_request) {
             return Ok(());
         }
-        let name = versionless_id(&client_request.upstream_request, signer);
+        let all_versions_key = versionless_id(&client_request.upstream_request, signer);
         let blobs = &self.services.blobs;
-        let checked = blobs.check_resumption(name, object.length, client_request.intent(), range);
+        let checked = blobs.check_resumption(
+            all_versions_key,
+            object.length,
+            client_request.intent(),
+            range,
+        );
         checked.await.map_err(|_| Refusal::UnsafeResume)
     }
 

@@ -17,7 +17,7 @@ use super::setup::{RuntimePlan, RuntimeSetup};
 use super::unit::{EnvironmentValue, SystemdUnit, drop_in_path};
 use super::upstream::redacted_host_url;
 
-/// The runtime sends its requests for the local host directly, and not through the agent.
+/// These entries of `NO_PROXY` keep the runtime's requests for the local host away from the agent.
 const DEFAULT_NO_PROXY: &str = "localhost,127.0.0.0/8,::1";
 
 const HTTPS_PORT: u16 = 443;
@@ -143,8 +143,8 @@ pub(super) fn add_drop_in(
     plan.files
         .push(DesiredFile::wholly_owned(drop_in_path(service), text));
     let runtime = setup.runtime();
-    let patterns = setup.config.hijack.hosts.iter();
-    for pattern in patterns.filter(|pattern| pattern.matches_subdomains) {
+    let configured_patterns = setup.config.hijack.hosts.iter();
+    for pattern in configured_patterns.filter(|pattern| pattern.matches_subdomains) {
         plan.notes.push(format!(
             "WARNING: hijack.hosts has {pattern}, but {runtime} trusts a CA only for single hosts. \
              Its pulls fail from each matching registry that is not in the agent's `registries`"

@@ -44,13 +44,14 @@ impl Upstream {
         Ok(body)
     }
 
+    /// Waits for a slot. On success, the permit is always `Some`.
     async fn acquire_slot(
         &self,
         request: &UpstreamRequest,
     ) -> Result<Option<OwnedSemaphorePermit>, UpstreamError> {
-        let target = self.target(&request.url)?;
+        let parsed_url = self.target(&request.url)?;
         let credential = request.credential_hash();
-        Ok(self.limits.acquire_fetch(&target, credential).await)
+        Ok(self.limits.acquire_fetch(&parsed_url, credential).await)
     }
 
     /// Like [`Self::fetch`], but takes no slot. This is for a probe, and for bytes that a client is
@@ -75,7 +76,8 @@ impl Upstream {
         if request.verbatim == Some(VerbatimHeaders::WithRange) && bytes != (0..length) {
             return Err(UpstreamError::RangeNotServed);
         }
-        // If the blob is a slice of a file, the upstream is asked in terms of the whole file.
+        // If the blob is a slice of a file, such as a part or a signed range, the upstream is asked
+        // in terms of the whole file.
         let (bytes, length) = match request.part {
             Some(FilePart { start, file_length }) => {
                 (start + bytes.start..start + bytes.end, file_length)
@@ -185,8 +187,9 @@ impl FollowedResponse {
                     response: Some(Box::new(buffer_response(self.response).await)),
                 }
             }
-            // The agent requests only the first byte, or ranges within the blob's known length. So
-            // a 416 means that the registry serves no ranges, or that the blob is empty.
+            // A fetch requests only ranges within the blob's known length, and the proxy's access
+            // check only the first byte. So a 416 means that the registry serves no ranges, or that
+            // the blob is empty.
             _ if status == StatusCode::RANGE_NOT_SATISFIABLE => UpstreamError::RangeNotServed,
             Some(ErrorClass::Refused) => UpstreamError::Refused {
                 by_requested_server: self.by_requested_server,
@@ -297,7 +300,8 @@ pub fn parse_decimal(text: &str) -> Option<u64> {
     text.parse().ok()
 }
 
-/// The body of a range response. It is read on demand, and dropping it early closes the connection.
+/// The body of a fetch: a range, or a whole file of unknown length. It is read on demand, and
+/// dropping it early closes the connection.
 pub struct RangeBody {
     body: Incoming,
     /// Bytes that have arrived, but were not yet returned.

@@ -51,7 +51,8 @@ pub(super) enum Consumer {
     /// the bandwidth limit that all parts of that file share.
     FileInParts(Arc<Download>),
     /// A caller that needs exactly this task, so that no other form is tried. It reads from peers
-    /// only, or reads a file of unknown length.
+    /// only, or reads a file of unknown length. In both cases, `rest_from_upstream` fails, because
+    /// there is no request with which to fetch a range.
     ExactTaskReader,
     /// The agent that this one has replaced in a hot restart. The client is still connected to that
     /// agent.
@@ -100,7 +101,8 @@ impl RangeReader {
         range: PlannedRange,
     ) -> BoxFuture<'static, Result<BlobStream, PullError>> {
         let pulls = range.blob.pulls.clone();
-        let read = TaskRead::from(range.request_for(range.read.range.clone()));
+        let requested_bytes = range.read.range.clone();
+        let read = TaskRead::from(range.request_for(requested_bytes));
         Self::open(pulls, read, Consumer::Client(Box::new(range)))
     }
 
@@ -214,7 +216,8 @@ impl RangeReader {
     /// Opens `self.read` in the cache, or else wherever [`continuation`] says.
     async fn open_read(&mut self) -> Result<(), PullError> {
         loop {
-            // This comes before the opening, to note which pieces were cached before the request.
+            // `prepare` records which pieces are cached already. It comes first, because the
+            // opening may start a pull that adds more.
             let no_cache_request = self
                 .request_if_responsible()
                 .and_then(|request| NoCacheRequest::prepare(&self.pulls, request));
@@ -235,6 +238,7 @@ impl RangeReader {
             self.upstream_comparison =
                 no_cache_request.and_then(NoCacheRequest::start_upstream_comparison);
             if let Consumer::Client(range) = &mut self.consumer {
+                // This records how far the client can read before the digest is checked.
                 range.update_resume_offset_max();
             }
             return Ok(());
@@ -266,7 +270,8 @@ impl RangeReader {
         }
         self.bytes = match (self.read.clone(), &self.consumer) {
             (TaskRead::Blob(request), Consumer::Client(range)) if range.form == Form::Parts => {
-                PartsReader::open(pulls, *request, range.cache_space_timeout())
+                let wait_for_space_max = range.cache_space_timeout();
+                PartsReader::open(pulls, *request, wait_for_space_max)
                     .boxed()
                     .await?
             }
@@ -306,6 +311,7 @@ impl RangeReader {
             let opened = match step {
                 Continuation::Parts => self.rest_in_parts(),
                 // Unlike `Continuation::Upstream`, this also reports that the cache has failed.
+                // `FallbackReason::NoCache` stands for that failure, not for the header `no-cache`.
                 Continuation::BypassCache(time_limit) => {
                     let task = self.read.task();
                     let error = error.as_ref().map(tracing::field::display);
@@ -326,6 +332,7 @@ impl RangeReader {
                 Continuation::Successor(time_limit @ Some(_)) => {
                     open_within(time_limit, self.rest_from_successor()).await
                 }
+                // Waiting for the successor without a time limit is the last resort.
                 Continuation::Successor(None) => match self.rest_from_successor().await {
                     Ok(bytes) => Some(bytes),
                     // The successor's error replaces the earlier error, which only says that this
@@ -523,7 +530,8 @@ impl RangeReader {
     }
 
     /// Returns whether this reader itself turns to the successor or the upstream for the rest of a
-    /// task. The reader of a file in parts does not, and neither does one for the predecessor.
+    /// task. A client's reader in `Form::Parts` leaves that to the reader of each part. A reader
+    /// for the predecessor does not do it either.
     fn may_change_supplier(&self) -> bool {
         self.scope().may_change_supplier()
     }

@@ -55,7 +55,8 @@ impl RuntimeClient {
         Ok(Self { channel })
     }
 
-    /// Returns the directory of the snapshotter that the kubelet's pulls use.
+    /// Returns the directory of the snapshotter that the kubelet's pulls use, which may be another
+    /// one than [`SNAPSHOTTER`].
     pub(crate) async fn snapshotter_directory(&self) -> io::Result<PathBuf> {
         let method = "runtime.v1.ImageService/ImageFsInfo";
         let info: ImageFsInfo = self.channel.call(method, ()).await?;
@@ -139,7 +140,8 @@ impl RuntimeClient {
         false_on_error_kind(info.await, ErrorKind::NotFound)
     }
 
-    /// Stores a blob. containerd refuses it unless it has this digest and length.
+    /// Stores a blob under this client's lease (see [`Self::create_lease`]). containerd refuses the
+    /// blob unless it has this digest and length.
     pub(crate) async fn write_blob(
         &self,
         digest: Digest,

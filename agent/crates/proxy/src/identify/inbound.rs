@@ -46,13 +46,12 @@ pub(crate) fn needs_heartbeats(version: Version, headers: &HeaderMap) -> bool {
 }
 
 /// The connection that a request has arrived on. The agent's own requests have no connection. For
-/// them, only the fields that say who makes the request are set.
+/// them, the fields that describe the listener and the socket have their defaults.
 #[derive(Clone, Default)]
 pub(crate) struct Inbound {
-    /// Whether the client is known to be on this machine, and so may reach hosts that the
-    /// configuration does not name. A loopback client is trusted if the listener is on loopback
-    /// too, or if `is_pass_through_mode` is set. The requests that the agent builds for a preheat
-    /// or a forecast are trusted too.
+    /// Whether the client may reach hosts that the configuration does not name. A loopback client
+    /// is trusted if the listener is on loopback too, or if `is_pass_through_mode` is set. The
+    /// requests that the agent builds for a preheat or a forecast are trusted too.
     pub(crate) is_trusted_client: bool,
     /// Whether the client connected over loopback. A browser on this machine does that too,
     /// possibly for a hostile web page.

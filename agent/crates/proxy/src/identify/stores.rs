@@ -38,6 +38,7 @@ impl S3Stores {
         if self.default.as_ref() == Some(&server) {
             return Ok(Some(server));
         }
+        // A pattern without a port allows only the standard ports of HTTP and HTTPS.
         let store_with_tls = Server::https(&server.authority()).ok().filter(|store| {
             self.default.as_ref() == Some(store)
                 || self
@@ -76,8 +77,9 @@ impl S3Stores {
             || is_listed && inbound.endpoints_only
     }
 
-    /// Checks that `Host` is one of the agent's names. The store receives that header, so any other
-    /// name could select another virtual host at the store's address.
+    /// Checks that `Host` is an IP address, `localhost`, or one of `agent_host_names`. The store
+    /// receives that header, so any other name could select another virtual host at the store's
+    /// address.
     pub(super) fn check_host_header_is_agent(&self, headers: &HeaderMap) -> Result<(), Refusal> {
         let host = headers.get(HOST).and_then(|host| host.to_str().ok());
         let server = host.and_then(|host| format!("http://{host}").parse::<Server>().ok());

@@ -31,7 +31,8 @@ const DEFAULT_PATH_IF_EMPTY_SINCE: ContainerdVersion = (2, 2, 2);
 /// <https://github.com/containerd/containerd/issues/12808>
 const LIST_AS_PATH_SINCE: ContainerdVersion = (2, 1, 0);
 
-/// The first version that merges a plugin's settings from several files.
+/// The first version that merges a plugin's settings from several files. Earlier versions use only
+/// the last file that configures the plugin.
 const MERGES_SINCE: ContainerdVersion = (2, 0, 0);
 
 /// Returns containerd's settings, and the directories that it reads. The `HostsLookup` also has any
@@ -51,8 +52,8 @@ pub(super) fn hosts_lookup_and_settings(
         settings = settings.with_dump(Path::new(MAIN_CONFIG_FILE), dump);
     }
     // A configuration with the table `registry.mirrors` stops containerd from reading `hosts.toml`.
-    // `mirrors::hosts_lookup_if_table_suffices` returns `Some` if that table can name the agent
-    // instead.
+    // `mirrors::hosts_lookup_if_table_suffices` returns `Some` if no such file is needed, because
+    // the table names the agent already, or the operator can append entries that do.
     let lookup = match mirrors::hosts_lookup_if_table_suffices(setup, &settings)? {
         Some(lookup) => lookup,
         None => lookup_for_version(version, &settings)?,
@@ -99,12 +100,12 @@ fn lookup_for_version(
     } else {
         DEFAULT_PATH_SINCE
     };
-    let config_path_to_be_set = version.is_none_or(|version| version < default_since);
-    settings.check_no_conflict_with_hosts_toml(config_path_to_be_set)?;
+    let operator_must_set_config_path = version.is_none_or(|version| version < default_since);
+    settings.check_no_conflict_with_hosts_toml(operator_must_set_config_path)?;
     if version.is_none_or(|version| version >= default_since) {
         lookup.unsplit_config_path = path_if_unsplit(DEFAULT_CONFIG_PATH);
     }
-    if config_path_to_be_set {
+    if operator_must_set_config_path {
         let release = match default_since {
             (major, minor, 0) => format!("{major}.{minor}"),
             (major, minor, patch) => format!("{major}.{minor}.{patch}"),

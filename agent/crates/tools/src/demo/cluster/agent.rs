@@ -30,8 +30,7 @@ const LOG_TAIL_BYTES: u64 = 4096;
 pub struct AgentTraffic {
     /// The bytes from registries.
     pub registry_bytes: u64,
-    /// The bytes from each peer. The key is the peer's name, or the address at which it listens
-    /// for other members.
+    /// The bytes from each peer. The key is the address at which it listens for other members.
     #[serde(default)]
     pub peers: BTreeMap<String, u64>,
 }
