@@ -5,6 +5,8 @@
 //! of the two. A *turn* is a neighbour's permission to request one *batch* of consecutive pieces
 //! now. A batch occupies a *download slot* while it is transferred. The slots limit the bytes in
 //! flight from peers, for all pulls together.
+//!
+//! A `NodeView` lets the node look up the cluster's members and the blobs in its cache.
 
 use std::time::Instant;
 
@@ -56,11 +58,11 @@ impl Node {
     /// open.
     pub fn handle_session_accepted(
         &mut self,
-        number: RequestNumber,
+        offer_number: RequestNumber,
         peer_offer: Offer,
         now: Instant,
     ) -> bool {
-        let Some((peer, task)) = self.take_pending_session_offer(number) else {
+        let Some((peer, task)) = self.take_pending_session_offer(offer_number) else {
             return false;
         };
         self.record_member_responded(peer);
@@ -72,10 +74,11 @@ impl Node {
         // Pieces that arrived after this node sent its offer were announced only on the sessions
         // that were open by then, so all stored pieces are announced now.
         if is_open && !pull.downloader.stored_pieces().is_empty() {
+            let stored_ranges = PieceRange::gather(pull.downloader.stored_pieces().iter());
             self.outputs.push_back(NodeOutput::Have {
                 peers: vec![peer],
                 task,
-                pieces: PieceRange::gather(pull.downloader.stored_pieces().iter()),
+                pieces: stored_ranges,
             });
         }
         self.execute_pull_actions([pull_index], now);
@@ -83,8 +86,8 @@ impl Node {
     }
 
     /// Handles a peer's refusal of this node's offer of a session.
-    pub fn handle_session_declined(&mut self, number: RequestNumber, now: Instant) {
-        if let Some((peer, task)) = self.take_pending_session_offer(number) {
+    pub fn handle_session_declined(&mut self, offer_number: RequestNumber, now: Instant) {
+        if let Some((peer, task)) = self.take_pending_session_offer(offer_number) {
             self.with_pull_of(&task, now, |pull| pull.handle_session_declined(peer, now));
         }
     }
@@ -116,8 +119,8 @@ impl Node {
         });
     }
 
-    /// Handles a neighbour's offer of a turn. The node takes it if a download slot is free and the
-    /// pull wants a piece from that neighbour, and passes it up otherwise. `suggested` is the piece
+    /// Handles a turn that a neighbour gives. The node takes it if a download slot is free and the
+    /// pull wants a piece from that neighbour, and declines it otherwise. `suggested` is the piece
     /// that the neighbour proposes, so that its peers take different pieces.
     pub fn handle_turn(
         &mut self,
@@ -166,21 +169,21 @@ impl Node {
         self.execute_pull_actions([pull_index], now);
     }
 
-    /// Handles a request for a turn that the neighbour has refused, or that has failed. `refusal`
-    /// is `None` if the neighbour is not to blame, for example because it is busy.
+    /// Handles a request for a turn that the neighbour has refused, or that has failed.
+    /// `peer_fault` is `None` if the neighbour is not to blame, for example because it is busy.
     pub fn handle_turn_request_failed(
         &mut self,
         from: NodeId,
         task: &TaskId,
-        refusal: PeerRefusal,
+        peer_fault: PeerRefusal,
         view: &dyn NodeView,
         now: Instant,
     ) {
-        if refusal == Some(ErrorKind::Unreachable) {
+        if peer_fault == Some(ErrorKind::Unreachable) {
             self.record_member_unreachable(from, view, now);
         }
         self.with_downloader(task, now, |downloader| {
-            downloader.handle_turn_failed(from, refusal, now)
+            downloader.handle_turn_failed(from, peer_fault, now)
         });
     }
 
@@ -194,7 +197,8 @@ impl Node {
         })
     }
 
-    /// Handles a batch from a peer, after it has been stored.
+    /// Handles a batch from a peer, after it has been stored. This is a throttled batch (see
+    /// below) without any delay, so its download slot is released at once.
     pub fn handle_stored_pieces(
         &mut self,
         from: NodeId,
@@ -222,6 +226,7 @@ impl Node {
         let geometry = self.pulls[pull_index].pull.downloader.geometry();
         let length = batch::length_in_bytes(&geometry, pieces);
         self.download_slots.record_arrival(length, now);
+        // The download rate is measured over successive windows of time.
         self.download_rate.window_bytes_from_peers += u64::from(length);
         // At the next *pulse*, the node's periodic tick, the node's other pulls learn that this
         // peer has delivered pieces. If they are waiting for the same peer, that tells them that
@@ -255,11 +260,11 @@ impl Node {
         from: NodeId,
         task: &TaskId,
         piece: PieceIndex,
-        refusal: PeerRefusal,
+        peer_fault: PeerRefusal,
         view: &dyn NodeView,
         now: Instant,
     ) {
-        if refusal == Some(ErrorKind::Unreachable) {
+        if peer_fault == Some(ErrorKind::Unreachable) {
             self.record_member_unreachable(from, view, now);
         }
         let Some(pull_index) = self.pull_index(task) else {
@@ -268,7 +273,7 @@ impl Node {
         self.release_slot(pull_index, from, piece);
         self.with_pull(pull_index, now, |pull| {
             pull.downloader
-                .handle_batch_failed(from, piece, refusal, now);
+                .handle_batch_failed(from, piece, peer_fault, now);
         });
     }
 

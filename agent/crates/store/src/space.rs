@@ -6,7 +6,8 @@
 //! the *wanted* pieces, which are those that a caller intends to write. Once nobody uses the blob,
 //! the reservation shrinks to the pieces that are stored.
 //!
-//! The *disk lock* is held to create, move or remove the cache's files.
+//! The *disk lock* is held to create, move or remove the cache's files, and to check or reserve
+//! space.
 
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
@@ -142,14 +143,14 @@ impl Store {
             self.provisional_bytes(),
         )?;
         drop(BlobFiles::create(&self.context.directory, *task, geometry)?);
-        let idle_for = Duration::ZERO;
+        let time_since_last_use = Duration::ZERO;
         let blob = Arc::new(Blob::new(
             &self.context,
             *task,
             geometry,
             Bitmap::new(geometry.pieces()),
             CacheArea::Partial,
-            idle_for,
+            time_since_last_use,
         ));
         blob.with_state(|state| state.provisional_since = Some(clock::now()));
         lock(&self.index).insert(*task, Arc::clone(&blob));
@@ -297,6 +298,8 @@ impl Store {
         let closing_bytes = self.context.deleted_open_file_space.bytes();
         let (limits, free_bytes) = self.limits_and_free_bytes();
         let needed_bytes = bytes.saturating_add(provisional_bytes);
+        // `closing_bytes` count as free only if `needed_bytes` and `cache.min_free` fit into the
+        // space that is free already.
         let expected_free_bytes =
             evict::expected_free_bytes(needed_bytes, &limits, free_bytes, closing_bytes);
         // If the bytes fit even with this upper bound on the cache's size, no scan of the blobs is

@@ -34,7 +34,7 @@ pub(crate) fn stage(path: &Path, text: &str, mode: u32) -> io::Result<NamedTempF
     Ok(file)
 }
 
-/// Renames a temporary file from `stage` to `path`.
+/// Moves `file`, a result of [`stage`], to `path`.
 pub(crate) fn persist(file: NamedTempFile, path: &Path, overwrite: bool) -> io::Result<()> {
     if overwrite {
         file.persist(path)

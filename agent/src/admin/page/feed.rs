@@ -119,6 +119,7 @@ impl PageFeed {
         let Ok(json) = serde_json::to_string(value) else {
             return;
         };
+        // Replace the characters that would move the cursor or change the direction of the text.
         let json = sanitized(&json).into_owned();
         if self.last_sent.get(subject) != Some(&json) {
             let _ = write!(text, "event: {subject}\ndata: {json}\n\n");
@@ -146,7 +147,7 @@ impl PageFeed {
     /// because finished pulls still name such members.
     fn departed(&self) -> BTreeMap<String, SocketAddr> {
         // `member_reports` asks the members for their health, and also remembers those that have
-        // left.
+        // left. It is `None` on an agent without the cluster's secret.
         let members = self
             .admin
             .member_reports
@@ -177,8 +178,8 @@ impl PageFeed {
     }
 }
 
-/// Returns the data of the event `recent`: a summary of the finished pulls of each image or file.
-/// The field `says` has the summary in words.
+/// Returns the data of the event `recent`: a summary of the finished pulls of each image, model or
+/// other file. The field `says` has the summary in words.
 fn recent_rows(ended_pulls: &[EndedPull]) -> Vec<serde_json::Value> {
     let row = |summary: &PullSummary| {
         let mut row = json!(summary);

@@ -1,7 +1,7 @@
 //! Streams a piece to waiting clients while it is still arriving from the upstream. A client
-//! receives the bytes as they arrive, however large the piece or slow the link. A fast run (one
-//! range request) stores several pieces at once, as a *batch*. A client streams one piece of a
-//! batch, and moves on to the next piece only once the batch is stored.
+//! receives the bytes as they arrive, however large the piece or slow the link. At the end of the
+//! piece, it waits until that piece is stored. On a fast run (one range request), that happens only
+//! after some further pieces have arrived, because such a run stores several at once, as a *batch*.
 //!
 //! The upstream's bytes have no digest per piece, so only the whole blob can be verified. Waiting
 //! for a whole piece would verify nothing, so the bytes are forwarded as received.

@@ -1,6 +1,7 @@
 //! The reasons that the cluster could not serve an image during an outage, each with its remedy.
 //! Such a reason is called a *gap*. In the JSON names and the messages, a "login" means
-//! credentials, a "right" is a grant, and an "unnamed" registry is an untrusted one.
+//! credentials, and a "right" is a grant. "Unnamed" and "untrusted" both describe a registry that
+//! the configuration does not list.
 
 use std::fmt;
 
@@ -89,8 +90,9 @@ impl fmt::Display for OfflineGap {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::DenyPolicy => {
-                "when_registry_down is deny. Set it to `seen` for the registry, and pull the image \
-                 again"
+                "when_registry_down is deny. Set it to `seen` for the registry, which serves \
+                 public images to every client, and private ones to logins that the registry has \
+                 accepted. Then pull the image again"
             }
             Self::BypassesSwarm => {
                 "its pulls bypass the swarm. Remove `direct`, or add a rule that matches it, and \

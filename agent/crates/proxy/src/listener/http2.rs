@@ -108,6 +108,7 @@ pub(super) async fn serve<F>(
             drop(timeout(IDLE_TIMEOUT, copy(&mut io, &mut sink())).await);
             result
         }
+        // A stalled client is disconnected sooner while all request permits are taken.
         () = wait_for_stall(activity, request_permits) => {
             tracing::info!("disconnecting a client that reads none of its responses");
             return;

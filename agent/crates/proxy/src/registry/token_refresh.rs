@@ -23,6 +23,8 @@ use crate::per_registry::PerRegistry;
 /// Returns the credentials with which the agent can refresh the client's token, if that token is
 /// valid and was fetched through the agent.
 pub(super) fn delegation_for_refresh(request: &RegistryRequest<'_>) -> Option<Delegation> {
+    // The *principal* is the client as the registry sees it. Its `proof` says what kind of
+    // credentials the request carries.
     let IdentityProof::TokenFetchedThroughAgent {
         is_valid_for_repository: true,
         ..
@@ -33,10 +35,10 @@ pub(super) fn delegation_for_refresh(request: &RegistryRequest<'_>) -> Option<De
     // `delegation_behind_token` finds nothing if the token is anonymous, or if the agent no longer
     // knows the password for which the token was issued. An anonymous refresh still works if the
     // repository is public.
-    let Some((_realm, delegated_request)) = delegation_behind_token(request) else {
+    let Some((_realm, request_with_password)) = delegation_behind_token(request) else {
         return Some(Delegation::ANONYMOUS);
     };
-    delegated_request.auth.delegation().cloned()
+    request_with_password.auth.delegation().cloned()
 }
 
 /// Makes a refused token refresh revoke the grants of its credentials, as a refusal of the client's
@@ -84,6 +86,7 @@ fn route_info_for(
     Some(RouteInfo {
         token_service: token::url_without_scope(refusal_headers)
             .map(|url| ProbeTarget::token_service(&registry, url)),
+        // A refresh fetches a token, so it cannot succeed while the token service is down.
         needs_token_service: true,
         ..RouteInfo::new(probe_target, repository, principal.identity)
     })

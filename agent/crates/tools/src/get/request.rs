@@ -135,7 +135,7 @@ impl FetchRoute<'_> {
         mut headers: HeaderMap,
         options: &GetOptions,
     ) -> Result<Response<Incoming>, AttemptError> {
-        let address = match self {
+        let agent_address = match self {
             Self::Agent(address) => address,
             Self::Upstream(upstream) => {
                 return match upstream
@@ -154,7 +154,7 @@ impl FetchRoute<'_> {
         *request.uri_mut() = url.clone();
         *request.headers_mut() = headers;
         let headers_timeout = AGENT_HEADERS_TIMEOUT.max(self.stall_timeout(options));
-        match timeout(headers_timeout, send_to_proxy(address, request)).await {
+        match timeout(headers_timeout, send_to_proxy(agent_address, request)).await {
             Ok(response) => response.map_err(|error| {
                 AttemptError::Broken(format!("no response from the agent: {error:#}"))
             }),
@@ -174,9 +174,9 @@ fn upstream_name(url: &Uri) -> String {
 /// directly: it may lock the account after repeated wrong passwords, or prolong its rate limit
 /// after further requests.
 ///
-/// Returns false for any other error status. Such a response may be the agent's own. It may also
-/// come from a different server than this command would reach, if the host's name resolves
-/// differently for the agent. A direct request after it is harmless.
+/// Only a 401, a 403, a 429 or a model hub's 404 can be such a refusal. Any other error may be the
+/// agent's own. It may also come from a different server than this command would reach, if the
+/// host's name resolves differently for the agent. A direct request after it is harmless.
 async fn is_relayed_refusal(mut response: Response<Incoming>) -> bool {
     match response.status() {
         _ if proxy_status::is_agent_error(response.headers()) => false,
@@ -208,8 +208,8 @@ fn is_older_agents_refusal(body: &[u8]) -> bool {
 }
 
 /// Returns the value of [`FILE_REQUEST_HEADER`], the header that asks the agent to serve the file
-/// from the swarm. The value is a URL-encoded list of the options `--filter`, `--identifier` and
-/// `--digest`.
+/// from the swarm. The value is a URL-encoded list of the options `--filter` (query parameters to
+/// ignore), `--identifier` (a text that tells apart files with the same URL) and `--digest`.
 fn file_request_value(options: &GetOptions) -> Option<HeaderValue> {
     let mut fields = form_urlencoded::Serializer::new(String::new());
     for (name, value) in [

@@ -126,7 +126,7 @@ struct TcpPeerEntry {
 /// All TCP connections of one agent, and the dials and handshakes in progress.
 pub(crate) struct TcpPool {
     listener: TcpListener,
-    /// This agent's own address, from which it also dials.
+    /// The address on which this agent listens. It dials from the same IP address, with any port.
     listen: SocketAddr,
     /// Receives the accepted connections that turn out to be *tunnels*: they carry QUIC's datagrams
     /// where the network drops UDP.
@@ -380,6 +380,7 @@ impl TcpPool {
     ) {
         match returned {
             Ok(Ok(conn)) => return self.assign_or_store_idle(peer, conn),
+            // The peer has sent nothing for too long, at the start of the stream or later.
             Ok(Err(NetError::Silent)) => {
                 debug!(%peer, "a TCP stream stalled");
                 self.failed_peers.insert(peer, ());
@@ -404,11 +405,11 @@ impl TcpPool {
 
     /// Opens a stream on `conn` for a caller, and supervises the connection until it comes back.
     fn check_out(&mut self, peer: NodeId, conn: Conn, reply: TcpOpenReply) {
-        let (send, receive, checked_out) = open_halves(conn);
+        let (send, receive, checked_out_conn) = open_halves(conn);
         self.checked_out.spawn(
             peer,
             tasks::supervise(
-                checked_out,
+                checked_out_conn,
                 self.timing,
                 self.first_byte_timeout,
                 self.closing.clone(),
@@ -463,6 +464,7 @@ impl TcpPool {
         if accepted_count >= CONNECTIONS_PER_PEER_MAX
             || (self.is_full() && !self.close_oldest_idle())
         {
+            // Tell the peer that this agent has no capacity for the connection.
             conn.send_control(ChunkKind::Full);
             return self.remove_if_empty(peer);
         }

@@ -22,6 +22,7 @@ pub(in crate::pull) fn discard_poisoned(pulls: &Pulls, blob: &Blob) {
         %task,
         "the bytes do not match the digest: discarded; the next pull uses only the registry"
     );
+    // In the metrics, that next pull counts as a fallback from the swarm to the upstream.
     pulls
         .context
         .metrics
@@ -39,8 +40,8 @@ pub(in crate::pull) fn discard_poisoned(pulls: &Pulls, blob: &Blob) {
 pub(in crate::pull) fn record_verified(pulls: &Arc<Pulls>, blob: &Arc<Blob>) {
     // There are statements only if an earlier copy of the blob was wrong.
     if let Some(statements) = pulls.integrity.trust_peers(blob.task()) {
-        let report = report_culprits(pulls.clone(), blob.clone(), statements);
-        pulls.running.spawn(report.in_current_span());
+        let background_job = report_culprits(pulls.clone(), blob.clone(), statements);
+        pulls.running.spawn(background_job.in_current_span());
     }
 }
 
@@ -67,9 +68,9 @@ async fn report_culprits(
         return;
     };
     // A home accepts complaints only from members that are registered for the task.
-    let may_announce_in_gossip = false;
+    let may_announce_blob_in_gossip = false;
     pulls
-        .register_stored_pieces(home, task, may_announce_in_gossip)
+        .register_stored_pieces(home, task, may_announce_blob_in_gossip)
         .await;
     for (peer, piece @ PieceIndex(index)) in wrong_piece_by_culprit {
         tracing::warn!(
@@ -78,6 +79,7 @@ async fn report_culprits(
             %peer,
             "a member has signed or vouched for a piece that turned out to be wrong"
         );
+        // The "client" in this type's name is the tracker's client, which is this node.
         let complaint = ClientErrorRequest {
             task,
             peer,
@@ -118,6 +120,7 @@ async fn find_culprit(
     // The piece was right, but the guarantor may have sent wrong midstates (states of SHA-256
     // within the piece) with it. Wrong midstates also make the check of the blob's digest fail.
     let midstates = statement.midstates?;
+    // `run_hashing` moves the check to a blocking thread if the piece is large.
     let midstates_match = run_hashing(bytes.len(), move || midstates.matches(&bytes));
     if midstates_match.await.ok()? {
         None
