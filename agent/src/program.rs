@@ -100,8 +100,8 @@ fn report_result(result: anyhow::Result<()>) -> ExitCode {
     }
 }
 
-/// Runs the agent. An invalid configuration exits with 2. But if systemd has passed listeners, the
-/// agent runs in pass-through mode instead; see `app::pass_through`.
+/// Runs the agent. An invalid configuration exits with 2, like a usage error. But if systemd has
+/// passed listeners, the agent runs in pass-through mode instead; see `app::pass_through`.
 fn run_agent(args: &cli::AgentArgs) -> ExitCode {
     // This takes the listeners that systemd has passed (socket activation). It removes environment
     // variables, so it must happen before any thread starts.

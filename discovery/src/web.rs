@@ -21,7 +21,7 @@ use hyper_util::client::legacy::connect::dns::Name;
 use hyper_util::rt::TokioExecutor;
 
 use crate::backoff::Backoff;
-use crate::file::{FILE_BYTES_MAX, decode, parse_and_log};
+use crate::file::{FILE_BYTES_MAX, decode as decode_text, parse_and_log};
 use crate::list::{REFRESH_INTERVAL, SeedList};
 use crate::update::format_error_chain;
 
@@ -41,6 +41,7 @@ pub(crate) async fn run(url: Uri, mut list: SeedList) {
             REFRESH_INTERVAL
         } else {
             let jitter = rand::random();
+            // This records the failure, and returns the delay before the next attempt.
             backoff.failed(jitter)
         };
         if previous.as_ref() != Some(&current) {
@@ -89,7 +90,7 @@ async fn fetch(url: &Uri) -> Result<String, String> {
                 "the response was interrupted or is larger than {FILE_BYTES_MAX} bytes: {error}"
             )
         })?;
-        let text = decode(&body.to_bytes()).ok_or("the response is not text")?;
+        let text = decode_text(&body.to_bytes()).ok_or("the response is not text")?;
         // A response that is no JSON array is assumed to have one address per line already.
         Ok(serde_json::from_str::<Vec<String>>(&text)
             .map_or(text, |addresses| addresses.join("\n")))

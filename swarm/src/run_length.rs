@@ -18,7 +18,8 @@ const DELIVERY_TO_WAIT_RATIO: u32 = 4;
 /// fetchers.
 pub(crate) const REQUESTED_BYTES_MAX: u64 = 128 << 20;
 
-/// The shortest time over which a rate is computed. A shorter measurement counts as this long.
+/// The shortest time over which a rate is computed. A shorter measurement counts as this long. It
+/// shares only its length, 25 ms, with `REPEAT_DELAY_MIN`.
 const ELAPSED_MIN: Duration = times::REPEAT_DELAY_MIN;
 
 /// A PullPiece call lists the ranges of pieces that its caller lacks. To ask for a run length, the
@@ -89,7 +90,8 @@ mod tests {
     #[test]
     fn a_length_request_coexists_with_other_empty_ranges() {
         let mut lacking = Vec::new();
-        // A `Mark` is a flag for the home that is also encoded as an empty range.
+        // A `Mark` is a flag for the home that is also encoded as an empty range. `Last` says that
+        // the caller's next request to the upstream may be the last that succeeds.
         darter_tracker::Mark::Last.put(&mut lacking);
         assert_eq!(requested_piece_count(&lacking), 0);
         append_min_length_request(&mut lacking, 70);

@@ -29,7 +29,8 @@ const CLAIM_SEPARATOR: char = '@';
 ///
 /// - A blob's digest. A layer that is in two repositories is thus transferred once.
 /// - A digest together with an upstream. This is called a *claimed* blob. It is for an untrusted
-///   upstream, which must not get its clients a cached blob merely by claiming to have it.
+///   upstream. Such an upstream could claim to have any digest, so its clients must not be served
+///   the blob that was cached from another upstream.
 /// - One version of a file with an unknown digest.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct TaskId(Digest);
@@ -267,6 +268,7 @@ impl PieceSizeRule {
     #[must_use]
     pub fn piece_size(self, length: u64) -> PieceSize {
         const MIB: u64 = 1024 * 1024;
+        // `PieceSize::clamped` returns the nearest size that the type permits.
         match self {
             Self::Auto => {
                 let unclamped_bytes = (length / 1024)

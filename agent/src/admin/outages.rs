@@ -149,8 +149,9 @@ pub(super) fn down_upstream_views(upstreams: Vec<DownUpstream>) -> Vec<DownUpstr
     upstreams.into_iter().map(to_view).collect()
 }
 
-/// Formats a time as in RFC 3339. A time in the future is replaced by the current time, because a
-/// member may send a time that is too far in the future to be formatted.
+/// Formats a time as in RFC 3339. A time in the future is replaced by the current time, because
+/// `admin::cluster` passes other members' reports to `down_upstream_views`, and their times may be
+/// too far in the future to be formatted.
 fn timestamp(time: WallTime) -> String {
     humantime::format_rfc3339_seconds(time.min(WallTime::now()).into()).to_string()
 }

@@ -1,5 +1,5 @@
-//! `darter reload`: starts a *successor*, which is a new agent that replaces a running one, and
-//! waits until the successor has taken over.
+//! `darter reload` performs a hot restart. It starts a *successor*, which is a new agent that
+//! replaces a running one, and waits until the successor has taken over.
 
 use std::ffi::OsStr;
 use std::fs;
@@ -84,7 +84,7 @@ pub async fn reload(args: &ReloadArgs) -> anyhow::Result<()> {
             "{GAVE_UP_MESSAGE}; darter status says why"
         );
     }
-    // The successor's stdout has closed without either message, so it has crashed. This command
+    // The successor's stdout has closed without either message, so it has exited. This command
     // reports the failure to the running agent in the successor's place.
     let reason = "the new agent exited before it took over";
     if let Some(mut running_agent) = HotRestart::connect(&args.handover_dir).await? {

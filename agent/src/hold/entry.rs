@@ -134,9 +134,10 @@ impl HeldEntry {
     /// Fetches the entry now, and again whenever a refresh is due or something is missing.
     async fn fetch_and_check_forever(&mut self) {
         self.update_state(|state| state.problem = None);
-        // This waits until the agent has joined the cluster. Before that, the agent would fetch
-        // from the upstream what its peers have.
-        self.context.preheats.cancelled_once_ready.cancelled().await;
+        // Before it has joined the cluster, the agent would fetch from the upstream what its peers
+        // have.
+        let agent_is_ready = self.context.preheats.cancelled_once_ready.cancelled();
+        agent_is_ready.await;
         let mut next_attempt_at = Instant::now();
         let mut retry_delay = RETRY_DELAY_MIN;
         loop {
@@ -200,7 +201,7 @@ impl HeldEntry {
         let progress = Arc::<PreheatProgress>::default();
         let began_at = Instant::now();
         self.update_state(|state| state.progress = Some(progress.clone()));
-        // `entry_id` changes with the entry's name, and with what the entry makes a node hold.
+        // `entry_id` changes with the entry's name, source and options, such as its file patterns.
         // `content_id` stays the same if only the name or a model's revision changes.
         let mut record = HoldRecord {
             entry_id: entry_id(&self.entry),
@@ -296,6 +297,8 @@ impl HeldEntry {
         if !error.is_refusal() {
             return error.to_string();
         }
+        // A refusal may also be a 404, for example. Only a 401 or 403 (`is_access_denied`) gets the
+        // advice to add credentials.
         let is_image = matches!(self.entry.parsed_source(), Ok(HoldSource::Image(_)));
         let remedy = if is_image && self.entry.login_file.is_none() && error.is_access_denied() {
             IMAGE_CREDENTIALS_REMEDY
@@ -343,8 +346,9 @@ impl HeldEntry {
             .build_preheat_job(&self.entry, &source, &stale_responses)
             .await?;
         if !self.entry.wants_held_folder {
-            // The client then keeps to the entry's quota of the cache. For cached content of the
-            // last revision, it only has the upstream check the credentials.
+            // This limits the job's HTTP client to the bytes that the entry may pin in the cache.
+            // The client also skips the bodies that are still cached from the last revision. It
+            // sends their requests only so that the upstream checks the credentials.
             cached::configure_client(context, name, &mut job.client, &self.record.pinned_tasks);
         }
         record.commit = image_digest.map(hex_digits);
@@ -414,9 +418,9 @@ impl HeldEntry {
         record.commit = model
             .resolve_commit(largest_held_file.map(|file| file.path.as_str()))
             .await?;
-        // If the node has this commit already, one byte of the largest file is requested. That
-        // checks the credentials, which the hub may not do for a small file. It also renews the
-        // grant that lets the agent serve the model in an outage.
+        // If the node has this commit already, `authorize` requests one byte of the largest file.
+        // The hub then checks the credentials, which it may not do for a small file. The request
+        // also renews the grant that lets the agent serve the model in an outage.
         if let Some(file) =
             largest_held_file.filter(|_| self.has_checked_listing && self.has_commit_of(record))
         {
@@ -427,6 +431,7 @@ impl HeldEntry {
             return Ok(());
         }
         let revision = model.list_and_authorize(record.commit.clone()).await?;
+        // There is advice if the files have the weights in several formats, or have no weights.
         let advice = model.weight_format_advice(&revision);
         if let Some(advice) = advice
             .as_ref()
@@ -485,8 +490,8 @@ impl HeldEntry {
                 "an entry is ready"
             );
         }
-        // A new entry had no directory when the attempt began, so the call of `mark_held_on_disk`
-        // in `fetch` could not save its settings for old revisions.
+        // `mark_held_on_disk` saves the settings for old revisions only if the entry's directory,
+        // `.darter/entries/NAME`, exists. A new entry had none at the call in `fetch`.
         self.mark_held_on_disk().await?;
         let entry = self.entry.clone();
         // Each Kubernetes namespace that the entry lists gets a link, through which its pods mount

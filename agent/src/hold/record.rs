@@ -3,14 +3,15 @@
 //!
 //! An *entry* is an image, a model or a file that the node must always have, and a *revision* is
 //! one version of its content. An entry is stored either in the cache or as a *held folder* of
-//! plain files. The directory `.darter/files` stores the files of all held folders, each only once
-//! (see `disk`). A *refresh* checks an entry's upstream for a new revision.
+//! plain files. The directory `.darter/files`, below the setting `cache.folders`, stores the files
+//! of all held folders, each only once (see `disk`). A *refresh* checks an entry's upstream for a
+//! new revision.
 
 use darter_store::SavedFile;
 use darter_tracker::{Digest, TaskId};
 use serde::{Deserialize, Serialize};
 
-/// The file in an entry's directory. Its body is a [`HoldRecord`] in JSON.
+/// The file `.darter/entries/NAME/record` of the entry NAME. Its body is a [`HoldRecord`] in JSON.
 pub(super) const RECORD_FILE: SavedFile = SavedFile {
     name: "record",
     version: 1,

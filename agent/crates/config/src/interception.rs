@@ -41,7 +41,8 @@ pub(super) fn warnings_and_excluded_hosts(
     };
     let has_name_constraints = matches!(certificate.name_constraints(), Ok(Some(_)));
     for host in hosts {
-        let name = &host.host.host;
+        let host_and_port = &host.host;
+        let name = &host_and_port.host;
         // A pattern `*.suffix` is tested with the sample name `any.suffix`.
         let name = if host.matches_subdomains {
             format!("any.{name}")

@@ -1,7 +1,7 @@
 //! Parses sizes and durations. Callers check the allowed ranges.
 //!
-//! The spellings of Kubernetes, systemd and Dragonfly v1 (another peer-to-peer distributor of
-//! images) are all accepted. `20G` uses base 1000 in Kubernetes and 1024 in the others, so the
+//! The common spellings of Kubernetes, systemd and Dragonfly v1 (another peer-to-peer distributor
+//! of images) are accepted. `20G` uses base 1000 in Kubernetes and 1024 in the others, so the
 //! caller chooses the base.
 
 use std::time::Duration;
@@ -18,8 +18,8 @@ pub(crate) enum UnitBase {
 /// The first letters of kilo, mega, giga, tera and peta, in ascending powers of the base.
 const PREFIXES: &str = "kmgtp";
 
-/// The names of each unit of duration, with its length in milliseconds. The names are those of
-/// systemd, Go and plain English. Months are excluded, because their length varies.
+/// The units of duration, from milliseconds to weeks, each with its names in systemd, Go and plain
+/// English, and its length in milliseconds. Months are excluded, because their length varies.
 const DURATION_UNITS: &[(&[&str], u64)] = &[
     (&["ms", "msec", "msecs", "millisecond", "milliseconds"], 1),
     (&["s", "sec", "secs", "second", "seconds"], 1000),

@@ -71,8 +71,9 @@ impl Adapter for FileAdapter<'_> {
             let redirect_key = |path: &str| {
                 blake3::hash(format!("{}{path}", client_request.contacted_server).as_bytes())
             };
-            // A path to which the agent has redirected a client is shared like the file that the
-            // client first requested, even if no rule matches it (`MissReason::Unruled`).
+            // By the configuration, a path that no rule matches bypasses the swarm (`Unruled`). But
+            // a path to which the agent has redirected a client is shared like the file that the
+            // client first requested.
             let is_redirect_target = services
                 .swarm_redirect_targets
                 .get(&redirect_key(client_request.url().path()))
@@ -122,8 +123,8 @@ impl Adapter for FileAdapter<'_> {
                 AccessResult::MustForward => return bypass(MissReason::Unsuited).await,
                 AccessResult::Unavailable(error) => return Err(error.into()),
             };
-            // The check has added two things to the headers: the URLs to which the file's redirects
-            // have led (`destinations`), and `Content-Location`. That header has the path of the
+            // The check has added two headers. An internal one lists the *destinations*, the URLs
+            // to which the file's redirects have led. `Content-Location` has the path of the
             // redirect's target, if the target is on the same server and has no query.
             let destinations = destination::take_from_headers(&mut headers);
             // `hints.filter` names the query parameters that do not identify the file. Only those
@@ -175,7 +176,8 @@ impl Adapter for FileAdapter<'_> {
             }
             // A client that does not verify the file might resume an aborted download, and join two
             // versions of the file. The guard refuses such a resumption if `risks_version_change`
-            // is true for the error that has aborted the download.
+            // is true for the error that has aborted the download. It recognises the file by a key
+            // that all versions share.
             let guard = VersionGuard {
                 all_versions_key: name::all_versions_key(&upstream_request),
                 risks_version_change: if client_verifies {
@@ -192,16 +194,21 @@ impl Adapter for FileAdapter<'_> {
                 needs_get || name::is_shared_as_public(&upstream_request, &headers);
             let content = Content {
                 kind: ContentKind::File,
+                // These are the request's properties that affect how the swarm serves it, such as
+                // whether the client may be resuming a download.
                 intent: client_request.intent(),
                 upstream_request,
                 task,
                 digest,
+                // An `Err` would have the reason that the upstream must serve the file.
                 grant: Ok(Grant { length, headers }),
                 version_guard: Some(guard),
             };
             let opened_at = Instant::now();
             let reply = open::open(services, &content).boxed().await?;
             let is_from_swarm = matches!(reply.served_from, ServedFrom::Swarm(_));
+            // Access is confirmed after opening, because the pull may fetch pieces with this
+            // client's URL and credentials. That proves the access without a further request.
             if is_from_swarm
                 && !is_access_proven
                 && !access::confirm_read_access(services, &content, opened_at).await
@@ -224,7 +231,7 @@ fn redirect_path(client_request: &ClientRequest, target: Option<HeaderValue>) ->
     // upstream.
     let has_same_paths =
         client_request.requested_url.path_and_query() == client_request.url().path_and_query();
-    // A client would take a path that begins with two slashes for another host.
+    // A client would read a path that begins with two slashes as the URL of another host.
     (resumes_at_target && has_same_paths && !path.starts_with("//")).then_some(path)
 }
 

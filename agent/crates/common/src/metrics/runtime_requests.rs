@@ -37,7 +37,7 @@ impl RuntimeRequest {
     }
 }
 
-/// The latest requests of all runtimes.
+/// The latest requests of all runtimes, and the mirrors at which CRI-O signs in with credentials.
 #[derive(Debug)]
 pub struct RuntimeRequests {
     /// The time of each runtime's latest request for each registry.

@@ -22,6 +22,7 @@ pub(super) type CallToOwnHome = (Call, oneshot::Sender<Reply>);
 
 /// The [`darter_tracker::Tracker`] that sends calls to other members.
 pub(super) struct WireTracker {
+    /// This node's view of the cluster, which has its own ID and the transports to its peers.
     pub(super) view: Arc<AgentView>,
     /// The queue for the calls whose home is this node. It does not fill up, because the node's
     /// loop takes each such call out right after starting it.

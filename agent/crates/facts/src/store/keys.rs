@@ -7,9 +7,9 @@
 //!
 //! The file `keys` in the cache directory has the credentials keys, encrypted under each of the
 //! configured secrets, so that somebody who has only the directory cannot hash a guessed password
-//! and compare it with the facts. The file also has the node's own key, which no member learns.
-//! With that key, the proxy signs URLs and encrypts tokens, which then stay valid on this node
-//! after a rotation.
+//! and compare it with the facts. The file also has the node's own key, unencrypted, which no other
+//! member learns. With that key, the proxy signs URLs and encrypts tokens, which then stay valid on
+//! this node after a rotation.
 //!
 //! During a rotation several secrets are configured. The first of them is the *present* secret. A
 //! *former* secret is one that was the present secret earlier.
@@ -65,7 +65,8 @@ struct KeyFile {
 /// This node's own key, and the credentials keys of the secrets that its cluster has used.
 pub struct KeysOutlastingRotation {
     own_key: [u8; 32],
-    /// The key of the present secret comes first, and then the others, newest first.
+    /// The key of the present secret comes first, and then the others, newest first. A key's age
+    /// counts from `used_at`, a time at which some member has started with the key's secret.
     credentials_keys: watch::Sender<Vec<UsedCredentialsKey>>,
     secrets: Vec<Redacted<Vec<u8>>>,
     /// `None` keeps the keys in memory only.

@@ -30,9 +30,11 @@ const FACT_OVERHEAD_BYTES: usize = 250;
 /// no value. If the scope and the subject alone are too long, nothing is recorded.
 pub(super) const TEXT_BYTES_MAX: usize = 3500;
 
-/// How long a node stores a grant for an image that the node does not have. Refusals are stored
-/// for the same time, unless the operator sets `login_ttl`.
+/// How long a node stores a grant for an image that the node does not have.
 const ABSENT_IMAGE_TTL: Duration = Duration::from_secs(90 * 24 * 3600);
+
+/// How long a node stores a refusal, unless the operator sets `login_ttl`.
+const REFUSAL_TTL: Duration = ABSENT_IMAGE_TTL;
 
 /// Every scope with its facts. The table is saved in this shape.
 pub type ScopedFacts = BTreeMap<Scope, BTreeMap<Subject, Fact>>;
@@ -118,10 +120,10 @@ impl FactTable {
             self.end_narrow_grants(scope, grantee, merged.withdrawn_at);
         }
         let withdrawn_before = before.as_ref().map(|before| before.withdrawn_at);
-        if let Some(password) = subject.server_password_grantee(scope)
+        if let Some(grantee) = subject.server_password_grantee(scope)
             && merged.withdrawn_at > withdrawn_before.unwrap_or_default()
         {
-            self.end_grants_of_password(scope, password, merged.withdrawn_at, now);
+            self.end_grants_of_password(scope, grantee, merged.withdrawn_at, now);
         }
         if before.is_none() && subject.grantee().is_some() && subject.granted_image().is_none() {
             self.make_room_for_grant(scope);
@@ -165,7 +167,7 @@ impl FactTable {
                 // `expire_grants_of_absent_images`. While a grantee has such a grant, its other
                 // grants and refusals are needed too, so they do not expire either.
                 None if image_pullers.contains(&grantee) => Duration::MAX,
-                None if may_record_refusal => ABSENT_IMAGE_TTL,
+                None if may_record_refusal => REFUSAL_TTL,
                 None => DEFAULT_REPOSITORY_GRANT_TTL,
             };
             now.since(fact.changed_at()) < lifetime
@@ -226,8 +228,7 @@ impl FactTable {
                 // A repository with manifests has images. Other repositories have files or models.
                 let is_needed_for_image = is_needed && (has_manifests || is_server_scope);
                 // A fact is about content if it has a digest or a saved response. Such facts are
-                // useless without the few others, such as grants and the repository's name, and so
-                // are evicted before those.
+                // useless without the few others, such as grants, and so are evicted before those.
                 let is_contentless = digest.is_none() && fact.response().is_none();
                 // The fact with the lowest rank is evicted first, and `false` ranks below `true`.
                 let rank = (
@@ -263,17 +264,17 @@ impl FactTable {
     }
 
     /// Ends the grants of a rejected password in every repository of `server` from which it has
-    /// pulled an image. A password has a different [`Grantee`] in each repository, and `password`
+    /// pulled an image. A password has a different [`Grantee`] in each scope, and `server_grantee`
     /// is the one in the server's scope. The only link between them is a grant for an image: it is
-    /// stored under the repository's grantee, and has `password` as its value.
+    /// stored under the repository's grantee, and has `server_grantee` as its value.
     fn end_grants_of_password(
         &mut self,
         server: &Scope,
-        password: Grantee,
+        server_grantee: Grantee,
         rejected_at: WallTime,
         now: WallTime,
     ) {
-        let image_grant_value = password.as_image_grant_value();
+        let image_grant_value = server_grantee.as_image_grant_value();
         let repositories = self.scopes.range(server..);
         let ended: Vec<(Scope, Grantee)> = repositories
             .take_while(|(scope, _)| scope.server == server.server)
@@ -318,7 +319,8 @@ impl FactTable {
     /// 3. grants to credentials that are not in group 4. Anyone can cause such a grant, because a
     ///    hub shows any user the model card (the README), even of a model with restricted access;
     /// 4. grants to credentials that have pulled an image, or have a grant for a class of files;
-    /// 5. the grants and refusals of anonymous clients for the whole repository.
+    /// 5. the grants and refusals for the whole repository of anonymous clients, which send either
+    ///    nothing or a token that was issued without credentials.
     fn make_room_for_grant(&mut self, scope: &Scope) {
         let facts = self.scopes.get(scope).into_iter().flatten();
         let grants = facts.take_while(|(subject, _)| subject.grantee().is_some());
@@ -329,8 +331,9 @@ impl FactTable {
             return;
         }
         tracing::debug!(target: LIMIT_REACHED_LOG_TARGET, "the limit on grants is reached");
-        // The path of a single file starts with a slash, and so does `MANIFESTS_ONLY_CLASS`. The
-        // name of a class of a hub's files does not, nor does an image's digest.
+        // The text of a narrow grant starts with a slash if it is the path of a single file, or is
+        // `/manifests`, for a repository's manifests. The name of a class of a hub's files does
+        // not, nor does an image's digest.
         let is_for_class_or_image = |subject: &&Subject| match subject {
             Subject::NarrowAccess(_, text) => !text.starts_with('/'),
             _ => false,
@@ -544,6 +547,7 @@ mod tests {
         for subject in [
             access(0),
             Subject::Access(Grantee::NoCredentials),
+            // This subject is no grant, so its fact does not expire either.
             Subject::TrustedRepositoryName,
         ] {
             put(&mut table, "a", subject, granted_at(1));
@@ -554,7 +558,8 @@ mod tests {
     }
 
     /// Records that the credentials with this number have pulled the image with the same number.
-    /// Returns the subject of the grant for that image.
+    /// Returns the subject of the grant for that image. For simplicity, the credentials have the
+    /// same grantee in every scope.
     fn pull(table: &mut FactTable, repository: &str, number: usize) -> Subject {
         let grantee = Grantee::Credentials(hash(number));
         let grant = Subject::image_access(grantee, Digest::Sha256(hash(number)));

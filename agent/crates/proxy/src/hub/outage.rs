@@ -35,8 +35,10 @@ const MASKED_HASH: &str = "\"********************************";
 /// Records and looks up the facts that concern one request of a client.
 #[derive(Clone)]
 pub(super) struct HubFacts {
+    /// Its `outage_grants` records and looks up facts of all kinds, not only grants.
     authorizer: Arc<Authorizer>,
     pub(super) repository: Repository,
+    /// The client's identity, under which its grants are recorded for outages.
     pub(super) identity: OutageIdentity,
     pub(super) resource: HubResource,
     /// When the request arrived. Facts get this time, and not the time of the response. If the hub
@@ -110,13 +112,13 @@ impl HubFacts {
     }
 
     /// Updates the facts from the status and headers of a response, and returns whether the hub has
-    /// refused the client access to the repository. `was_served` finds out whether the hub has
-    /// served the requested item to the client before.
+    /// refused the client access to the repository. `check_was_served` finds out whether the hub
+    /// has served the requested item to the client before.
     pub(super) async fn learn_whether_refused(
         &self,
         status: StatusCode,
         headers: &HeaderMap,
-        was_served: impl Future<Output = bool>,
+        check_was_served: impl Future<Output = bool>,
     ) -> bool {
         let grants = &self.authorizer.outage_grants;
         let commit = self.learn_commit(headers);
@@ -133,6 +135,7 @@ impl HubFacts {
             {
                 false
             }
+            // This arm comes after the exception above, which applies to such a 403 too.
             (403, None) => true,
             (404, Some("RevisionNotFound")) if self.may_save() => {
                 grants.withdraw(&self.repository, self.revision_subject());
@@ -155,7 +158,7 @@ impl HubFacts {
             // names a commit is no refusal, because it shows that the client may see the
             // repository.
             (404, None) | (410, _) if commit.is_none() || status == StatusCode::GONE => {
-                let was_served = was_served.await;
+                let was_served = check_was_served.await;
                 if was_served && !file_url::is_commit(&self.resource.revision) {
                     grants.withdraw(&self.repository, self.revision_subject());
                 }
@@ -237,6 +240,7 @@ impl HubFacts {
 
     /// Records which task has a file's bytes. The fact applies to every commit with the same file.
     pub(super) fn record_task(&self, file: &HubFile, task: TaskId) {
+        // Every task's ID has the form of a digest, even if the content's digest is unknown.
         self.record_fact(
             self.body_subject(file),
             FactValue::Blob(*task.digest(), file.length),
@@ -305,6 +309,7 @@ impl HubFacts {
     /// [`HubResource::grant_classes`]). Returns `None` if it proves access only to the repository's
     /// descriptions and listings.
     fn grant_class(&self) -> Option<String> {
+        // The list has each class whose grant would allow this read, the narrowest first.
         self.resource.grant_classes().into_iter().next()
     }
 

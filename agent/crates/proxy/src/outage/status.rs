@@ -99,6 +99,7 @@ mod tests {
         for error in [
             None,
             Some(ProbeError::Silent),
+            // A status that differs from the baseline counts as that of a gateway.
             Some(ProbeError::Gateway(http::StatusCode::FORBIDDEN)),
         ] {
             for (is_up_for_members, may_be_rate_limit) in

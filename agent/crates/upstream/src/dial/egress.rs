@@ -49,8 +49,8 @@ impl Egress {
         let name = server_name(&host)?;
         let link = self.connect_without_server_tls(&host, port, is_raw).await?;
         let server = Server::from_url(url).ok().filter(|_| presents_certificate);
-        // Look the certificate up by server, because it may have been reloaded since the request
-        // began. The ID by which the request has named its certificate would then be outdated.
+        // The certificate is looked up only now, because it may have been reloaded since the
+        // caller's request began.
         let certificate = server.and_then(|server| self.certificates.for_server(&server));
         let certified_key = certificate.map(|certificate| certificate.certified_key.clone());
         self.tls
@@ -82,7 +82,7 @@ impl Egress {
             reason,
         };
         let connecting = async {
-            // The operator has chosen the proxy, so it may be on this machine.
+            // The operator has chosen the proxy, so the address filter lets it be on this machine.
             let may_be_local = true;
             let stream = self
                 .dialer
@@ -106,6 +106,7 @@ impl Egress {
             error => proxy_error(TunnelError::Unreachable(Box::new(error))),
         })?;
         if !is_raw {
+            // This variant tells the caller to send absolute URLs, as a proxy needs them.
             return Ok(UpstreamStream::Proxy(Box::new(link)));
         }
         tunnel::request_tunnel(&mut link, &authority(host, port), proxy.basic_auth())
