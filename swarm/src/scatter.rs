@@ -1,5 +1,6 @@
 //! Scattered pulls, whose readers want many short runs of consecutive small pieces, such as single
-//! files within a layer.
+//! files within a layer. In this module, a *run* is any range of pieces, and has no request of its
+//! own.
 //!
 //! One lease covers all the runs that a member lacks, so that it can fetch them with one request.
 //! The lease names the span from the first piece to the last, and both the home and the member
@@ -14,8 +15,9 @@ use darter_tracker::{PieceIndex, PieceRange};
 pub const RUNS_MAX: usize = 1024;
 
 /// The flag of a scattered pull. It is an empty run that precedes the real runs in `lacking`, the
-/// `PullPiece` call's list of what the member lacks. The other flags ([`darter_tracker::Mark`]) are
-/// empty runs whose `first` is 0 to 2. They come before this one in the list.
+/// `PullPiece` call's list of what the member lacks. Other options of a call are flagged in the
+/// same way, by empty runs whose `first` is 0 to 2 ([`darter_tracker::Mark`]). Those flags come
+/// before this one in the list.
 const SCATTERED_FLAG: PieceRange = PieceRange {
     first: PieceIndex(3),
     count: 0,

@@ -16,7 +16,8 @@
 //! - `offers` connects to neighbours and records which pieces they offer.
 //! - [`neighbour`] has the state of one peer, and [`pick`] chooses the piece to request from it.
 //! - `imports` tracks the pieces that this node brings into its zone.
-//! - `stripes` divides the requests for pieces among the neighbours that have the whole blob.
+//! - `stripes` divides the requests for pieces among the neighbours that have the whole blob,
+//!   so that each of n such neighbours sends every n-th piece.
 //! - [`upstream_runs`] controls the runs (range requests) to the upstream, and hedges a slow one
 //!   with a second request.
 //! - `upstream_trial` switches to the upstream if that is far faster than the peers. `trial_state`
@@ -128,7 +129,7 @@ struct Readers {
     /// has advanced furthest. `None` means that there is no limit.
     window_piece_count: Option<u32>,
     /// The index of the first piece beyond that window. It is `None` without a window, and while
-    /// the rest of the blob must come in one response of the upstream (see `move_window`).
+    /// the rest of the blob must come in one response of the upstream (see `partial_read`).
     window_end: Option<u32>,
     /// Whether the upstream may refuse any request after the next one, for example because a token
     /// expires.
@@ -274,6 +275,7 @@ impl Downloader {
             .alarm
             .deadline()
             .unwrap_or_else(|| self.next_deadline(now));
+        // The alarm may postpone the deadline slightly, to rule out a busy loop.
         self.alarm.set(deadline)
     }
 
@@ -289,7 +291,8 @@ impl Downloader {
         // A Register lists the runs in progress, and the home grants leases for them, which
         // `move_to_new_leases` attaches to the runs. A late response from a higher-ranked home
         // normally makes this node switch to that home. But that would stop any run that began
-        // after the Register was sent, so `record_registered` checks for such runs.
+        // after the Register was sent, so `record_registered` keeps the current home if there is
+        // such a run.
         let has_run_started_since = |sent_at| self.upstream_runs.has_run_started_since(sent_at);
         let is_current_home =
             self.link
@@ -331,6 +334,8 @@ impl Downloader {
             }
             PullPieceResponse::Pieces(holders) => {
                 self.add_holders_named_by_home(&holders, now);
+                // If the call was about an urgent piece and one of the holders has it, the node
+                // waits for `urgent_retry_delay` before it asks for a lease on that piece again.
                 self.link.pull_piece_calls.record_urgent_piece_holders(
                     &holders,
                     self.tuning.urgent_retry_delay,
@@ -406,8 +411,9 @@ impl Downloader {
     /// Handles pieces from a peer, after they have been stored. They may be fewer than requested.
     pub fn handle_stored_pieces(&mut self, peer: NodeId, pieces: PieceRange, now: Instant) {
         let neighbour = self.neighbours.get_mut(&peer);
+        let target_batch_time = self.tuning.batch_time;
         let pending_request = neighbour
-            .and_then(|neighbour| neighbour.record_delivery(pieces, self.tuning.batch_time, now));
+            .and_then(|neighbour| neighbour.record_delivery(pieces, target_batch_time, now));
         for piece in pieces.iter() {
             self.record_arrival(piece, now);
         }

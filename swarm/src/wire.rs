@@ -91,9 +91,10 @@ pub enum OpeningFrame {
     },
     /// Requests the responder's health and traffic. The response is a [`NodeReport`].
     RequestNodeReport,
-    /// Reads a *note*, a short text that one member stores for others. The first field is the
-    /// note's name. It is a `TaskId` so that the note has a home, which is the responder. If the
-    /// second field has a text, that text first replaces the note. The response is a [`Note`].
+    /// Reads a *note*, a short text that one member stores for others, such as when an upstream
+    /// last served a file. The first field is the note's name. It is a `TaskId` so that the note
+    /// has a home, which is the responder. If the second field has a text, that text first replaces
+    /// the note. The response is a [`Note`].
     Note(TaskId, Option<Vec<u8>>),
     /// Asks for the responder's progress with these entries of the `hold` list. The response is a
     /// [`HoldReport`].
@@ -113,13 +114,13 @@ pub type Note = (Vec<u8>, std::time::Duration);
 /// An entry of the requester's `hold` list.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HoldQuery {
-    /// A hash of the entry's name, source and options. An id of all zeros matches no entry, so such
-    /// a query only asks whether `node_selector` selects the responder.
+    /// A hash of the entry's name, content (`source`) and options. An id of all zeros matches no
+    /// entry, so such a query only asks whether `node_selector` selects the responder.
     pub entry_id: [u8; 32],
     /// The entry's selector, which says which nodes must have the entry.
     pub node_selector: String,
-    /// If set, the entry counts as ready only after a check of its upstream that began at most this
-    /// long ago.
+    /// If set, the entry counts as ready only after a check of its upstream for a newer revision.
+    /// That check must have begun at most this long ago.
     pub upstream_check_age_max: Option<std::time::Duration>,
 }
 
@@ -171,7 +172,7 @@ pub struct NodeReport {
     /// other nodes, and not for its own clients.
     #[serde(rename = "from_members")]
     pub bytes_from_peers: u64,
-    /// The bytes that the swarm has received from upstreams.
+    /// The bytes that this member's pulls have fetched from upstreams.
     #[serde(rename = "from_registries")]
     pub bytes_from_upstreams: u64,
     /// The bytes that bypassed the swarm.
@@ -302,7 +303,7 @@ pub enum Call {
     /// Withdraws the caller from one task, and releases its leases. See
     /// [`darter_tracker::Tracker::service_down`].
     ServiceDown(ServiceDownRequest),
-    /// See [`darter_tracker::Tracker::report_error`].
+    /// Complains about a peer. See [`darter_tracker::Tracker::report_error`].
     ReportError(ClientErrorRequest),
     /// Exchanges state between two homes of a task.
     ExchangeHomeState(HomeUpdate),
@@ -359,7 +360,7 @@ pub struct HomeUpdate {
     /// A rotating sample of its members.
     pub members: Vec<NodeId>,
     /// Other homes that have contacted the sender, with the pieces that their members have or
-    /// fetch. The receiver may not know them.
+    /// fetch. These homes might be new to the receiver.
     pub other_homes: Vec<(NodeId, Bitmap)>,
 }
 
@@ -387,7 +388,7 @@ pub struct Offer {
     pub geometry: Option<Geometry>,
     /// The pieces that the sender has, if any.
     pub have: Option<Bitmap>,
-    /// Ignored. Earlier releases send their home here.
+    /// Ignored. Earlier releases send the member that they use as the task's home.
     pub home: Option<NodeId>,
 }
 
@@ -400,7 +401,7 @@ pub enum SessionFrame {
     Have(Vec<PieceRange>),
     /// The sender needs no more updates but still serves the pieces it offered.
     Finished,
-    /// Ignored. Earlier releases send their home in this frame.
+    /// Ignored. Earlier releases send the member that they use as the task's home.
     Home(NodeId),
 }
 

@@ -38,6 +38,7 @@ pub use error::TrackerError;
 #[allow(deprecated)]
 pub use event::Event;
 pub use event::{EventBody, GossipEvent};
+// `RegistryTag` is another name for `UpstreamKey`, and has nothing to do with an image's tag.
 pub use pause::{Pause, RegistryTag, UpstreamKey};
 pub use peer::{NodeId, Role};
 pub use piece::{Bitmap, PieceDigest, PieceIndex, PieceProof, PieceRange, PieceSize, Signer};
@@ -90,7 +91,8 @@ pub trait Tracker: Send + Sync {
         request: ServiceDownRequest,
     ) -> impl Future<Output = Result<(), TrackerError>> + Send;
 
-    /// Reports a peer that lacked a piece it had offered, served bad data, or was silent.
+    /// Reports a peer that lacked a piece it had offered, served bad data, or was silent. Despite
+    /// its name, the request has nothing to do with an agent's clients.
     fn report_error(
         &self,
         node: NodeId,

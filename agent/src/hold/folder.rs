@@ -1,7 +1,8 @@
 //! Holds a revision of a model, or a single file, as a folder of plain files.
 //!
 //! An *entry* is one item of the configuration's list `hold`, and a *revision* is one version of
-//! its content. Pods mount the folder.
+//! its content. Pods mount the folder. Its files are stored outside the cache, once for all
+//! entries, and the folder has hard links to them.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
@@ -23,13 +24,13 @@ pub(super) async fn fetch(
     resumption: &Resumption<'_>,
 ) -> Result<Vec<HeldFile>, HoldError> {
     let context = download.context;
-    let stored_sha256s = context
+    let sha256s_of_all_entries = context
         .run_disk_work(|disk| Ok(disk.complete_file_sha256s()?))
         .await?;
     let lacking_files = revision.files().iter().filter(|file| {
         let is_stored = file
             .digest
-            .is_some_and(|digest| stored_sha256s.contains(&hex_digits(digest)));
+            .is_some_and(|digest| sha256s_of_all_entries.contains(&hex_digits(digest)));
         !is_stored && !resumption.was_complete_outside_cache(file)
     });
     let lacking_bytes = lacking_files
@@ -79,7 +80,8 @@ pub(super) async fn store_hub_documents(
             length: bytes.len() as u64,
             sha256: None,
             task: Some(task),
-            // `false` is for a file whose changes show only if it is downloaded again.
+            // `false` would mean that the upstream does not identify the file's version, so that
+            // only another download could reveal a change.
             has_version: true,
         };
         // `replace_documents` has saved a hash beside the document's file. This call checks the
@@ -101,6 +103,7 @@ pub(super) async fn check_and_resume_sharing(
     record: &HoldRecord,
 ) -> Result<bool, HoldError> {
     for file in record.files_outside_cache() {
+        // This does nothing for a file that has no task, or is being served already.
         download::start_serving_from_file(context, file, HashCheck::Needed).await?;
     }
     let entry_name = entry_name.to_owned();

@@ -24,7 +24,8 @@ use darter_tracker::{NodeId, Pause, UpstreamKey};
 use crate::times;
 
 /// The limit on the [`UpstreamKey`]s for which one task has reports. Reports for further keys are
-/// ignored until old reports expire.
+/// ignored until old reports expire. A report expires once its pause has ended and
+/// [`times::LONGEST_WAIT`] has passed since the start of its trust period.
 const KEYS_MAX: usize = 8;
 /// The limit on the reports per key, of which each member has at most one. The reports of further
 /// members are ignored until old reports expire. This constant also limits the entries of
@@ -121,7 +122,8 @@ impl Pauses {
 
     /// Records that a fetcher's registry is still preparing its response, as a pull-through cache
     /// does while it downloads the blob. Other members then wait, so that they do not trigger the
-    /// same work. One member's reports can make them wait for at most [`times::LONGEST_WAIT`].
+    /// same work. The fetcher itself chooses the length of `pause`, and repeats its report while it
+    /// waits. One member's reports can make the others wait for at most [`times::LONGEST_WAIT`].
     pub fn record_preparing(&mut self, from: NodeId, pause: Pause, now: Instant) {
         if !self.preparing.contains_key(&from) && self.preparing.len() >= REPORTS_MAX {
             return;

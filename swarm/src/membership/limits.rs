@@ -8,6 +8,6 @@ use super::seal;
 pub const MEMBERS_MAX: usize = 16_384;
 
 /// The size of the largest message that fits in an encrypted gossip datagram. One byte of the
-/// plaintext is taken by a tag, which says whether the message belongs to SWIM or to the
-/// anti-entropy protocol (`compare`).
+/// plaintext says whether the message belongs to SWIM or to the anti-entropy protocol of the module
+/// `compare`.
 pub(super) const MESSAGE_BYTES_MAX: usize = seal::PLAINTEXT_BYTES_MAX - 1;

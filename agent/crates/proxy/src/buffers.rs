@@ -1,5 +1,5 @@
-//! The memory for responses that are buffered whole: manifests, tokens, and the responses that the
-//! module `documents` saves for outages.
+//! The memory for responses that are buffered whole: manifests, tokens, and the small responses
+//! that the module `documents` saves for outages, such as a model hub's listings.
 //!
 //! Each request may buffer a small response, and the limit on client connections bounds the memory
 //! for all of those. Larger responses share one budget. Once it is used up, they are streamed from

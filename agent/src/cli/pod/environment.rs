@@ -6,11 +6,11 @@
 //! An agent with a `pod_config_map` *follows* the section `hold` of its configuration file: it
 //! applies changes to that section while it runs.
 //!
-//! The *checksum* covers the environment variables and the extra files that the chart gives a pod.
-//! The chart writes it into the configuration file too. During a rollout, the mounted file may
-//! already be meant for the pod that will replace this one. If the variables or the extra files
-//! have changed, the file's checksum differs from `pod_checksum`, and the running agent does not
-//! apply that file's `hold`.
+//! The *checksum* covers the environment variables and the files that the operator adds to the pod
+//! with the chart's values `env` and `files`. The chart writes it into the configuration file too.
+//! During a rollout, the mounted configuration may already be meant for the pod that will replace
+//! this one. If `env` or `files` has changed, the configuration's checksum differs from
+//! `pod_checksum`, and the running agent does not apply that configuration's `hold`.
 
 /// The pod's settings. Outside Kubernetes, none is set.
 #[derive(Clone, Debug, Default, clap::Args)]

@@ -56,7 +56,8 @@ struct HealthCheck<'a> {
 
 impl HealthCheck<'_> {
     /// Returns whether the check says nothing of interest. The check `tunnels` passes even if it
-    /// has found downloads that are not shared, and is then of interest.
+    /// has found large downloads in blind tunnels, which peers cannot share. It is then of
+    /// interest.
     fn is_quiet(&self) -> bool {
         self.ok
             && QUIET_CHECKS.contains(&self.name)

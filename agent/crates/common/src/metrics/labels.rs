@@ -72,6 +72,7 @@ pub enum TransportKind {
     Tcp,
 }
 
+/// The lower-case name. The metric's label has the variant's name instead.
 impl fmt::Display for TransportKind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
@@ -94,8 +95,9 @@ pub enum DatagramDropReason {
     Forged,
     /// It was received before, or is so old that this can no longer be ruled out.
     Replayed,
-    /// Too many datagrams were waiting for their sender to prove that they are not replays. Or
-    /// the sender was new, and the limit on members was reached.
+    /// Too many datagrams were waiting for their sender to prove that they are not replays, which
+    /// it does by encrypting a random value from this agent. Or the sender was new, and the limit
+    /// on members was reached.
     Full,
 }
 

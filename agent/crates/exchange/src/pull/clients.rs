@@ -3,8 +3,9 @@
 //! An upstream may fail for one user or repository and serve the next. A pull therefore keeps to
 //! one client until a request fails, and then turns to the client that has been ready for longest.
 //! A client becomes *ready* when it arrives. After a failure, it becomes ready anew at once, or at
-//! the end of its *pause*. A pause is a backoff that the upstream has asked for, or that a fetcher
-//! asks the home for while the upstream is slow to begin a response.
+//! the end of its *pause*. A pause is a backoff that the upstream has asked for. The home also
+//! announces one while a member waits for the upstream to begin a response, so that the other
+//! members do not request the same blob meanwhile.
 //!
 //! A *probe* is an extra request with a client's URL and credentials. It tests whether the upstream
 //! responds to that client while one of the pull's requests gets no response.
@@ -34,9 +35,9 @@ const EXPIRY_MARGIN: Duration = Duration::from_secs(20);
 const SLOW_RESPONSE_DELAY: Duration = Duration::from_secs(10);
 
 /// While the upstream does not respond to a request of the pull, the client may repeat its own
-/// request to this agent. That causes a probe only if the pull's request was sent more than this
-/// long before.
-const REPEAT_GAP_MIN: Duration = times::BACKOFF;
+/// request to this agent. That causes a probe only if the pull's request has by then been
+/// unanswered for longer than this.
+const UNANSWERED_TIME_BEFORE_PROBE: Duration = times::BACKOFF;
 
 /// A client of a pull.
 #[derive(Clone, Debug)]
@@ -59,13 +60,15 @@ impl PullClient {
         }
     }
 
-    /// Returns a hash that identifies only the client's upstream.
+    /// Returns a hash that identifies only the client's upstream. The pulls with the same hash
+    /// share a limit on their runs.
     pub(super) fn server_key(&self) -> UpstreamKey {
         UpstreamKey::of(authority(&self.request))
     }
 
-    /// Returns a hash that identifies the client's upstream and user. Without a readable user name,
-    /// the hash depends on the credentials, so it must not leave this node.
+    /// Returns a hash that identifies the client's upstream and user. If the upstream rate-limits
+    /// only that user, the pulls with this hash get a limit of their own. Without a readable user
+    /// name, the hash depends on the credentials, so it must not leave this node.
     pub(super) fn account_key(&self) -> UpstreamKey {
         let user = claims::user_name(&self.request.headers).ok_or(self.credential_hash);
         let UpstreamKey(server) = self.server_key();
@@ -182,9 +185,9 @@ impl PullClients {
     fn index_to_replace(&self, new: &PullClient) -> usize {
         let newest_first = || self.queue.iter().enumerate().skip(1).rev();
         let count_with_same_url = |queued: &QueuedClient| {
-            let url = file_name(&queued.client.request);
+            let host_and_path = file_name(&queued.client.request);
             let all = self.queue.iter().map(|queued| &queued.client).chain([new]);
-            all.filter(|client| file_name(&client.request) == url)
+            all.filter(|client| file_name(&client.request) == host_and_path)
                 .count()
         };
         let replaced = newest_first()
@@ -278,7 +281,7 @@ impl PullClients {
             let is_due = if queued.client.has_same_url_and_credentials(waiting_client) {
                 // While this client's request gets no response, the home keeps pausing the client,
                 // which postpones its `ready_at`. The probe therefore ignores `ready_at`.
-                queued.asked_again_at > Some(sent_at + REPEAT_GAP_MIN)
+                queued.asked_again_at > Some(sent_at + UNANSWERED_TIME_BEFORE_PROBE)
             } else {
                 queued.ready_at <= now
             };
@@ -303,7 +306,8 @@ impl PullClients {
         }
     }
 
-    /// Removes a client whose upstream cannot serve this pull.
+    /// Removes a client whose responses the pull cannot use, for example because its upstream
+    /// ignores ranges.
     pub(super) fn remove(&mut self, client: &PullClient) {
         self.queue
             .retain(|queued| !queued.client.has_same_url_and_credentials(client));
@@ -324,9 +328,10 @@ impl PullClients {
         };
     }
 
-    /// Returns the URL and headers with which the rest of the blob can be fetched much later, in
-    /// parts. Returns `None` if any client's credentials expire and cannot be refreshed, if any
-    /// request is itself for a part of a file, or if [`Self::next_request_may_be_last`] is true.
+    /// Returns a URL and headers that are expected to keep working. A pull needs them to continue
+    /// in parts when the disk is too slow, because each part is requested only later. Returns
+    /// `None` if any client's credentials expire and cannot be refreshed, if any request is itself
+    /// for a part of a file, or if [`Self::next_request_may_be_last`] is true.
     pub(super) fn long_lived_request(&self, now: SystemTime) -> Option<&UpstreamRequest> {
         for queued in &self.queue {
             let request = &queued.client.request;
@@ -413,7 +418,7 @@ mod tests {
     }
 
     #[test]
-    fn a_client_is_used_until_it_fails_and_not_during_its_pause() {
+    fn a_failed_or_paused_client_queues_behind_those_that_are_ready_earlier() {
         let mut clients = PullClients::default();
         let start = Instant::now();
         let at = |seconds| start + Duration::from_secs(seconds);
@@ -508,7 +513,9 @@ mod tests {
                 ["library/app", "r/library/app"]
             );
         }
-        // This registry has a path prefix, in which `redact` takes what follows `/t/` for a token.
+        // This registry has a path prefix, so the short name is a path. `redact` hides what follows
+        // `/t/` in the prefix, because conda's URLs have a token there. It leaves the repository
+        // `t/app` alone.
         pull_client.request.url = "https://r/t/s3cret/v2/t/app/manifests/1".parse().unwrap();
         assert_eq!(
             short_and_full_name(&pull_client.request)[0],

@@ -80,7 +80,8 @@ pub(super) struct FileDigestVerifier {
     /// The state of the hash before the chunks of `job` and those that are `waiting`.
     hasher: BlobHasher,
     /// The part that the client is reading. It is `None` unless all of the client's bytes of that
-    /// part come from the cache.
+    /// part are read through the cache. That includes a piece that the client gets while it is
+    /// still arriving from the upstream.
     cached_part: Option<CachedPart>,
     /// The midstates that hashing has yielded for `cached_part`, until `end_part` stores them.
     new_midstates: BTreeMap<PieceIndex, PieceMidstates>,
@@ -130,7 +131,7 @@ impl FileDigestVerifier {
                     .await?
                     .advance_by_midstates(&stored_midstates)
             {
-                // The hasher has skipped to the end of the piece.
+                // The midstates began at the hasher's state, so it has skipped to the piece's end.
                 continue;
             }
             self.waiting.push((Some(piece), chunks));
@@ -155,9 +156,9 @@ impl FileDigestVerifier {
     }
 
     /// Ends the part, releases `cached_part`, and stores the new midstates. They must not be stored
-    /// earlier, because the client may have got bytes straight from the upstream (see
-    /// `pull::arriving`), while the stored piece came from another source. By the end of the part,
-    /// the store has checked that all such bytes equal the stored pieces.
+    /// earlier. The client may have got a piece while it was still arriving from the upstream (see
+    /// `pull::arriving`), and the cache may then have stored a copy from a peer or another run. By
+    /// the end of the part, the store has checked that the client's bytes equal the stored pieces.
     pub(super) async fn end_part(&mut self) -> Result<(), PullError> {
         let blob_and_version = self
             .cached_part
@@ -173,6 +174,7 @@ impl FileDigestVerifier {
     }
 
     /// Returns whether the file matches its digest. Call this after `end_part` for the last part.
+    /// If `expected` is the ID of a task that has no digest, any bytes match.
     pub(super) fn matches_expected(self) -> bool {
         self.hasher.matches_or_has_no_digest(&self.expected)
     }
@@ -199,7 +201,8 @@ impl FileDigestVerifier {
             self.job = Some(tokio::task::spawn_blocking(move || {
                 let mut new_midstates = BTreeMap::new();
                 for (piece, chunks) in &waiting {
-                    // The chunks are hashed even if the result is `None`.
+                    // This always hashes the chunks, but not all have midstates. For example, they
+                    // have none if they start or end within a SHA-256 block.
                     let midstates = hasher.hash_recording_midstates(chunks);
                     if let (Some(piece), Some(midstates)) = (piece, midstates) {
                         new_midstates.insert(*piece, PieceMidstates::for_part(midstates, chunks));

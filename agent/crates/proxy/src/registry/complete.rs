@@ -20,7 +20,8 @@ use crate::authorize::RepositoryItem;
 /// How long the other nodes leave an image to the node that has begun to fetch it.
 const CLAIM_DURATION: Duration = Duration::from_secs(600);
 
-/// Starts to fetch the blobs of the manifest with this digest, unless another node does.
+/// Starts to read all blobs of the manifest with this digest, which downloads those that this node
+/// lacks. Does nothing if the registry is not trusted, or if another node is doing the same.
 pub(super) fn spawn_missing_blob_downloads(
     request: &RegistryRequest<'_>,
     digest: Digest,
@@ -44,9 +45,9 @@ pub(super) fn spawn_missing_blob_downloads(
         let upstream_request = request.request_for(item)?;
         let mut whole_blob = BlobRequest::whole(task, blob.size, upstream_request);
         // If the upstream keeps failing, a read normally gives up in time for its client to get an
-        // error status. This read has no client, so `is_response_committed` makes it wait for as
-        // long as the pull keeps trying. The read also waits for a slow disk, because the purpose
-        // is to store the blob.
+        // error status. Once a response is *committed*, its status has been sent, so its read waits
+        // for as long as the pull keeps trying. This read has no client, and should wait as long.
+        // It also waits for a slow disk, because the purpose is to store the blob.
         whole_blob.is_response_committed = true;
         whole_blob.intent.waits_for_slow_disk = true;
         Some((item, whole_blob))
@@ -63,6 +64,7 @@ pub(super) fn spawn_missing_blob_downloads(
         &request.repository,
         &format!("(complete) {digest}"),
     );
+    // `spawn` drops the job if too many are running.
     request.state.missing_blob_downloads.spawn(async move {
         if !job.try_claim(CLAIM_DURATION).await {
             return;

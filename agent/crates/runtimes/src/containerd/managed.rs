@@ -6,7 +6,7 @@ use std::path::Path;
 use crate::hosts::{HOSTS_FILE, registry_of_folder};
 use crate::problem::{LikelyCause, Problem};
 use crate::setup::{RuntimePlan, RuntimeSetup};
-use crate::upstream;
+use crate::upstream::host_before_agent;
 
 /// An operating system that generates containerd's files.
 struct ManagedSystem {
@@ -46,13 +46,15 @@ const SYSTEMS: [ManagedSystem; 2] = [
 /// tests for each registry whether the runtime pulls through the agent. The plan lists likely
 /// causes, which are shown only for a registry that fails that test.
 pub(super) fn plan(setup: &RuntimeSetup<'_>) -> Option<RuntimePlan> {
-    let root = &setup.root;
+    let fs_root = &setup.root;
     let url = setup.agent_url();
-    let is_running = |system: &&ManagedSystem| root.locate(Path::new(system.marker_path)).exists();
+    let is_running =
+        |system: &&ManagedSystem| fs_root.locate(Path::new(system.marker_path)).exists();
     let system = SYSTEMS.iter().find(is_running)?;
     let name = system.name;
     let remedy = system.remedy.replace("URL", &url);
     let mut plan = RuntimePlan {
+        // This text replaces the usual instructions for making the written files take effect.
         next_steps: Some(format!(
             "{name} generates containerd's files, so none was written"
         )),
@@ -62,37 +64,37 @@ pub(super) fn plan(setup: &RuntimeSetup<'_>) -> Option<RuntimePlan> {
         )),
         ..RuntimePlan::default()
     };
-    if let Err(error) = add_bypass_causes(setup, system, &remedy, &mut plan) {
+    if let Err(error) = add_likely_failure_causes(setup, system, &remedy, &mut plan) {
         plan.notes.push(format!("cannot check {error:#}"));
     }
     Some(plan)
 }
 
-/// Reads the generated files, and adds to `plan` the reasons why pulls would bypass the agent.
-fn add_bypass_causes(
+/// Reads the generated files, and adds to `plan` the reasons why pulls would not reach the agent.
+fn add_likely_failure_causes(
     setup: &RuntimeSetup<'_>,
     system: &ManagedSystem,
     remedy: &str,
     plan: &mut RuntimePlan,
 ) -> anyhow::Result<()> {
-    let root = &setup.root;
+    let fs_root = &setup.root;
     let url = setup.agent_url();
     let name = system.name;
-    let config = root
+    let config = fs_root
         .read(Path::new(system.config_file))?
         .unwrap_or_default();
     let mut does_any_file_name_agent = config.contains(&url);
-    for folder in root.entries(Path::new(system.hosts_dir))? {
-        if !root.locate(&folder).is_dir() {
+    for folder in fs_root.entries(Path::new(system.hosts_dir))? {
+        if !fs_root.locate(&folder).is_dir() {
             continue;
         }
         let file = folder.join(HOSTS_FILE);
-        let text = root.read(&file)?.unwrap_or_default();
+        let text = fs_root.read(&file)?.unwrap_or_default();
         // `registry_of_folder` returns `None` for a folder that names no registry, such as
         // `_default`, which applies to all registries that have no folder of their own.
         if text.contains(&url) {
             does_any_file_name_agent = true;
-            if let Some(earlier_host) = upstream::host_before_agent(&text, &url) {
+            if let Some(earlier_host) = host_before_agent(&text, &url) {
                 let registry = registry_of_folder(&folder);
                 plan.add_host_before_agent(registry.as_ref(), &file, &earlier_host);
             }

@@ -105,7 +105,8 @@ impl ChecksumVerifier {
         *self = Self::new(self.checksums.iter().map(|(expected, _)| *expected));
     }
 
-    /// Returns whether exactly `position` bytes have been hashed, or no hash is needed.
+    /// Returns whether exactly `position` bytes have been hashed, or there is nothing to verify. If
+    /// not, a download that resumes at `position` must first hash the file's start again.
     pub(super) fn is_caught_up_to(&self, position: u64) -> bool {
         self.checksums.is_empty() || self.hashed_bytes == position
     }

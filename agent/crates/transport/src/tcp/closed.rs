@@ -24,7 +24,8 @@ pub(super) const WATCHED_PORTS_MAX: usize = 64;
 const WATCH_TIME_MAX: Duration = Duration::from_secs(3600);
 
 /// Probes the TCP port of `peer`, and reports it in the metrics for as long as it is closed.
-/// Returns `true` if the port was closed and has opened since.
+/// Returns `true` if the port was closed and has opened since. The probes are sent from the IP
+/// address of `own_listen_address`.
 pub(super) async fn report_until_port_opens(
     own_listen_address: SocketAddr,
     peer: Peer,
@@ -56,15 +57,17 @@ pub(super) async fn report_until_port_opens(
             break;
         }
         was_closed = true;
-        metrics.tcp_unreachable.record_attempt(peer.addr, is_open);
+        let has_probing_ended = false;
+        metrics
+            .tcp_unreachable
+            .record_attempt(peer.addr, has_probing_ended);
         // Here `silence_timeout` only serves as the interval between two probes.
         sleep(timing.silence_timeout).await;
     }
-    // Recording a success takes the port off the list of closed ones, even if the watch has merely
-    // timed out.
-    let has_connected = true;
+    // This takes the port off the list of closed ones, even if the watch has merely timed out.
+    let has_probing_ended = true;
     metrics
         .tcp_unreachable
-        .record_attempt(peer.addr, has_connected);
+        .record_attempt(peer.addr, has_probing_ended);
     was_closed && is_open
 }
