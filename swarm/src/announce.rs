@@ -25,10 +25,10 @@ const PROGRESS_BALANCE_MIN: f64 = CLUSTER_BURST * 0.75;
 /// would otherwise all announce at once, before they hear of each other.
 const LOW_BALANCE: f64 = CLUSTER_BURST * 0.25;
 /// A new member does not know how much of the budget the cluster has spent, and starts with a full
-/// balance. Many members that start together could thus each spend a whole budget. So a new member
-/// charges each of its own events at a higher cost: the number of members divided by this constant,
-/// but at least 1. With 160 members, for example, one event costs 10. The higher cost applies for
-/// as long as an empty budget takes to refill.
+/// balance. Many members that start together could thus each spend a whole budget before they hear
+/// each other's events. So a new member charges each of its own events at a higher cost: the number
+/// of members divided by this constant, but at least 1. With 160 members, for example, one event
+/// costs 10. The higher cost applies for as long as an empty budget takes to refill.
 const MEMBERS_PER_COST_UNIT: f64 = 16.0;
 
 /// The sustained rate of one node, in events per second.
@@ -90,7 +90,8 @@ enum Subject {
     Progress(TaskId),
     /// The task's geometry, which the event `Length` carries.
     Geometry(TaskId),
-    /// A request that holders announce a task again. Only earlier releases send it.
+    /// A request that holders announce a task again, or all tasks if it is `None`. Only earlier
+    /// releases send it.
     Recover(Option<TaskId>),
 }
 
@@ -191,7 +192,8 @@ impl Announcer {
         (!self.queue.is_empty()).then(|| self.node_budget.refilled_at + wait)
     }
 
-    /// Returns the number of announcements that were dropped since the last call.
+    /// Returns how many announcements the budget has refused, plus how many events a full queue has
+    /// dropped, since the last call. Skipped progress of an announced task does not count.
     pub fn take_dropped_count(&mut self) -> u64 {
         std::mem::take(&mut self.dropped_count)
     }
@@ -253,13 +255,13 @@ mod tests {
     /// The `last_sent_quarters` of a task that the node has not announced.
     const UNANNOUNCED: Option<u8> = None;
 
-    fn progress(task_number: u8, quarters: u8) -> (TaskId, Geometry, u8) {
+    fn task_id(task_number: u8) -> TaskId {
+        TaskId::blob(Digest::Sha256([task_number; 32]))
+    }
+
+    fn task_with_quarters(task_number: u8, quarters: u8) -> (TaskId, Geometry, u8) {
         let geometry = Geometry::new(1 << 20, PieceSize::new(1 << 18).unwrap()).unwrap();
-        (
-            TaskId::blob(Digest::Sha256([task_number; 32])),
-            geometry,
-            quarters,
-        )
+        (task_id(task_number), geometry, quarters)
     }
 
     fn poll_all_events(announcer: &mut Announcer, now: Instant) -> Vec<EventBody> {
@@ -274,7 +276,7 @@ mod tests {
         let start_and_completion = |task_number| [(task_number, 0), (task_number, 4)];
         for (task_number, quarters) in (0..50).flat_map(start_and_completion) {
             announcer.announce(
-                progress(task_number, quarters),
+                task_with_quarters(task_number, quarters),
                 UNANNOUNCED,
                 &mut rng,
                 start,
@@ -299,17 +301,15 @@ mod tests {
         let mut rng = StdRng::seed_from_u64(1);
         let mut announcer = Announcer::new(now);
         (0..CLUSTER_BURST as u32).for_each(|_| announcer.charge_peer_event(now));
-        announcer.announce(progress(1, 4), UNANNOUNCED, &mut rng, now);
+        announcer.announce(task_with_quarters(1, 4), UNANNOUNCED, &mut rng, now);
         // `Some(0)` is a task whose start was announced, and `Some(4)` one whose completion was.
-        announcer.announce(progress(2, 2), Some(0), &mut rng, now);
-        announcer.announce(progress(3, 4), Some(0), &mut rng, now);
-        announcer.announce(progress(4, 4), Some(4), &mut rng, now);
-        announcer.withdraw(progress(5, 0).0, UNANNOUNCED, now);
-        announcer.withdraw(progress(6, 0).0, Some(4), now);
-        let (task, _, quarters) = progress(3, 4);
-        let removed = EventBody::Remove {
-            task: progress(6, 0).0,
-        };
+        announcer.announce(task_with_quarters(2, 2), Some(0), &mut rng, now);
+        announcer.announce(task_with_quarters(3, 4), Some(0), &mut rng, now);
+        announcer.announce(task_with_quarters(4, 4), Some(4), &mut rng, now);
+        announcer.withdraw(task_id(5), UNANNOUNCED, now);
+        announcer.withdraw(task_id(6), Some(4), now);
+        let (task, _, quarters) = task_with_quarters(3, 4);
+        let removed = EventBody::Remove { task: task_id(6) };
         assert_eq!(
             poll_all_events(&mut announcer, now),
             [EventBody::Progress { task, quarters }, removed]
@@ -325,7 +325,12 @@ mod tests {
         let mut announcer = Announcer::new(now);
         announcer.set_member_count(1000);
         for task_number in 0..200 {
-            announcer.announce(progress(task_number, 4), UNANNOUNCED, &mut rng, now);
+            announcer.announce(
+                task_with_quarters(task_number, 4),
+                UNANNOUNCED,
+                &mut rng,
+                now,
+            );
         }
         assert!((2..=6).contains(&poll_all_events(&mut announcer, now).len()));
     }

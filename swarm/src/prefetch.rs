@@ -21,8 +21,8 @@
 //! - Prefetching waits until every layer being read has its first piece. It must not compete for
 //!   the registry's link with data that a client is waiting for.
 //! - A prefetch is cancelled when the client skips the layer, or leaves a *request slot* free for
-//!   [`times::GONE`]. A slot is free while the client has fewer requests open than at its peak. A
-//!   skip and a free slot both show that the client already has the layer. A client with
+//!   2 s ([`times::GONE`]). A slot is free while the client has fewer requests open than at its
+//!   peak. A skip and a free slot both show that the client already has the layer. A client with
 //!   [`RequestOrder::Any`] is never taken to have skipped a layer, and has a free slot only while
 //!   it has no request open.
 //!
@@ -52,8 +52,8 @@ pub const START_NEXT_BELOW_BYTES: u64 = 16 * 1024 * 1024;
 pub const AHEAD_BYTES_MAX: u64 = 32 * 1024 * 1024;
 
 /// Limit on two counts: the prefetched layers of one manifest that its client has yet to request,
-/// and the running prefetches of all clients. With a limit of three, an image of 40 layers of 1 MiB
-/// takes a quarter longer to pull.
+/// and the running prefetches of all clients. If the limit were three, an image of 40 layers of
+/// 1 MiB would take a quarter longer to pull.
 pub const LAYERS_MAX: usize = 10;
 
 /// Consecutive layers that a client must request before prefetching starts. docker and containerd
@@ -323,7 +323,7 @@ impl<C: PartialEq, T: Clone> PrefetchPlanner<C, T> {
             };
             let totals = manifest.totals(&missing_bytes);
             // No event reports a change in the results of `missing_bytes` or `are_peers_pulling`,
-            // so they are polled at intervals of `times::PULSE`.
+            // so they are polled at short intervals.
             if manifest.may_start_later(totals) {
                 self.recheck_at = Some(now + times::PULSE);
             }
@@ -349,7 +349,8 @@ impl<C: PartialEq, T: Clone> PrefetchPlanner<C, T> {
     }
 
     /// Returns the prefetched bytes that have turned out to be wasted since the last call. A
-    /// cancelled layer counts only after [`times::STALE`], because its client may still request it.
+    /// cancelled layer counts only after 10 s ([`times::STALE`]), because its client may still
+    /// request it.
     pub fn take_wasted_bytes(&mut self, now: Instant) -> u64 {
         let layers = self
             .manifests

@@ -45,6 +45,7 @@ pub fn outranks(task: &TaskId, one: NodeId, other: NodeId) -> bool {
 
 fn weight(task: &TaskId, node: NodeId) -> [u8; 32] {
     let mut hasher = blake3::Hasher::new();
+    // This digest is the task's ID, which need not be the digest of its content.
     hasher.update(task.digest().as_bytes());
     hasher.update(node.as_bytes());
     *hasher.finalize().as_bytes()

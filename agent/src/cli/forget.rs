@@ -24,7 +24,8 @@ pub struct ForgetArgs {
 /// cached digest expires.
 ///
 /// # Errors
-/// Fails if the image has no tag or the request to the agent fails.
+/// Fails if the image's name is invalid or has a digest, or if the request to the agent fails. A
+/// name with neither a tag nor a digest has the tag `latest`.
 pub async fn forget(args: &ForgetArgs) -> anyhow::Result<()> {
     let name = parse_image_reference(&args.image)?.full_name();
     ensure!(

@@ -13,9 +13,8 @@ impl Swarm {
     /// Without this, the home would keep naming that fetcher as the piece's holder, and never lease
     /// the piece again.
     ///
-    /// One complaint is filed in the name of `requester`, and one in the name of this home. Two are
-    /// enough: the fetcher is no longer named as a holder, and pieces that only it holds are leased
-    /// again.
+    /// This files two complaints, one for `requester` and one for this home. Two are enough: the
+    /// fetcher is no longer named as a holder, and pieces that only it holds are leased again.
     pub(super) fn detect_withholding(
         &mut self,
         requester: NodeId,
@@ -23,8 +22,9 @@ impl Swarm {
         now: Instant,
     ) {
         let Some(piece) = request.urgent else { return };
-        // The urgent piece is one that a reader has waited too long for. A member lists it as
-        // lacking if no neighbour offers it, or the only one that offers it does not deliver.
+        // The urgent piece is one that a reader has waited too long for. It is *overdue* if the
+        // member also lists it as lacking: no neighbour offers it, or the only one that offers it
+        // does not deliver.
         let is_overdue = request.lacking.iter().any(|range| range.contains(piece));
         let Some(overdue_since) = self.record_overdue(requester, piece, is_overdue, now) else {
             return;
@@ -58,8 +58,9 @@ impl Swarm {
         // not count while this home sees the fetcher alive.
         let is_mere_silence = false;
         self.blame(fetcher, requester, is_mere_silence, now);
-        // The home files its own complaint under the fetcher's ID. No other complaint has that ID,
+        // The home's own complaint names the fetcher as its complainant. No other complaint does,
         // since no member can complain about itself.
-        self.blame(fetcher, fetcher, is_mere_silence, now);
+        let complainant = fetcher;
+        self.blame(fetcher, complainant, is_mere_silence, now);
     }
 }

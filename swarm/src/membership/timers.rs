@@ -12,8 +12,8 @@ use super::identity::SwimIdentity;
 use super::limits::MEMBERS_MAX;
 
 /// Once the queue has this many timers of any kind, new timers for removing dead members are
-/// dropped. A dead member without a timer is remembered until the list of members reaches
-/// `MEMBERS_MAX`, and the member is evicted to make room.
+/// dropped. A dead member without a timer is remembered until it is evicted to make room, which
+/// happens only once the list of members has reached `MEMBERS_MAX`.
 const QUEUE_LENGTH_MAX_FOR_REMOVALS: usize = 4 * MEMBERS_MAX;
 
 /// A queue of timers: a few per probe period, one per member that is suspected to be dead, and one

@@ -94,7 +94,8 @@ pub enum PlanError {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum UnpackState {
-    /// The node waits for containerd to finish a pull, or for the unpacking of another image.
+    /// The node waits for containerd to finish pulling images, or for the unpacking of another
+    /// image.
     Waiting,
     /// The node is fetching and unpacking the layers.
     Working {
@@ -161,7 +162,8 @@ impl UnpackPlan {
     }
 
     /// Builds an image's plan from its manifest and its configuration. `task_of` returns the task
-    /// under which the swarm shares the layer with a digest.
+    /// under which the swarm shares the layer with a digest. If it knows no such task, the layer is
+    /// unusable.
     ///
     /// # Errors
     /// See [`PlanError`].

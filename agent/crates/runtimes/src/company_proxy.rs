@@ -11,8 +11,8 @@ use super::upstream::redacted_host_url;
 /// Returns a problem if the runtime uses an outbound proxy other than the agent.
 ///
 /// This does not check whether the agent has an outbound proxy too. `darter node configure` saves
-/// the problem in a file that the agent's health checks read. They show the problem only under its
-/// `condition`: while the agent has no such proxy and gets no response from a registry.
+/// the problem in a file that the agent's health checks read. They show the problem only while the
+/// agent has no such proxy and gets no response from a registry (`Condition::AgentLacksProxy`).
 pub(super) fn find(setup: &RuntimeSetup<'_>) -> Option<Problem> {
     let unit_name = match setup.args.runtime {
         RuntimeKind::Containerd => {

@@ -2,7 +2,8 @@
 //!
 //! The file system frees the space of a deleted file only once its last descriptor is closed, and
 //! that `close` call takes seconds on a slow disk. When the store admits a new blob meanwhile,
-//! `evict::expected_free_bytes` decides whether that space already counts as free.
+//! the blob itself must fit without that space. The space counts only as room for the copy that the
+//! blob's client may store on the same disk (see `evict::expected_free_bytes`).
 
 use std::fs::File;
 use std::os::unix::fs::MetadataExt as _;

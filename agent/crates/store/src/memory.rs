@@ -1,6 +1,7 @@
-//! An in-memory cache of recent pieces that went straight to the disk, and did not wait in memory
-//! to be written (see the module `write_buffer`). Most of these pieces are needed again within
-//! seconds, to compute the blob's digest and to be sent to a client and to peers.
+//! An in-memory cache of pieces that have just been written to disk. A new piece either waits in
+//! the write buffer (see the module `write_buffer`), or is written at once and then cached here.
+//! Most of these pieces are needed again within seconds, to compute the blob's digest and to be
+//! sent to a client and to peers.
 //!
 //! This is one bounded LRU cache for all incomplete blobs. Its pieces were verified on arrival and
 //! have not been read from disk, so they are served without another check. The caller must check
@@ -20,9 +21,9 @@ use super::verify::VerifiedPiece;
 /// A piece that is not read for this long is dropped from memory.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A piece larger than `PieceCache::bytes_max` divided by this is not cached, because it would
-/// displace many others.
-const PIECE_SIZE_DIVISOR: u64 = 2;
+/// A piece is cached only if this many pieces of its size fit into `PieceCache::bytes_max`. A
+/// larger one would displace many others.
+const FITTING_PIECES_MIN: u64 = 2;
 
 /// The limit on the number of cached pieces. Small pieces reach it before they fill
 /// `PieceCache::bytes_max`. They are not worth more memory, because they are cheap to read from
@@ -72,7 +73,7 @@ impl PieceCache {
     /// Caches a piece, evicting others if necessary.
     pub(super) fn insert(&self, blob: BlobId, piece: VerifiedPiece) {
         let bytes = piece.bytes().len() as u64;
-        if bytes > self.bytes_max / PIECE_SIZE_DIVISOR {
+        if bytes > self.bytes_max / FITTING_PIECES_MIN {
             return;
         }
         let mut cache = lock(&self.cache);

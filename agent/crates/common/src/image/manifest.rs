@@ -18,11 +18,12 @@ use serde::{Deserialize, Deserializer};
 
 use crate::CONTENT_BYTES_MAX;
 
-/// Maximum size of a manifest to parse (S26). Registries have this limit too. A larger manifest
-/// still reaches the client, unparsed.
+/// Maximum size of a manifest to parse (security requirement S26). Registries have this limit too.
+/// A larger manifest still reaches the client, unparsed.
 pub const MANIFEST_BYTES_MAX: usize = 4 * 1024 * 1024;
 
-/// The keys that decide which content a manifest lists.
+/// The keys that decide which content an index or an image's manifest lists. `subject` and the keys
+/// of schema 1 are not checked for their case.
 const CONTENT_KEYS: [&str; 7] = [
     "mediaType",
     "manifests",
@@ -70,7 +71,7 @@ pub struct ManifestEntry {
     pub size: u64,
     /// The platform that the image runs on.
     pub platform: Option<Platform>,
-    /// External locations of the content. If there are any, the registry does not have the content.
+    /// External locations of the content. If there are any, the registry need not have the content.
     #[serde(default, deserialize_with = "list")]
     pub urls: Vec<String>,
 }
@@ -121,7 +122,8 @@ impl Manifest {
     }
 }
 
-/// Reads a size. A size above [`CONTENT_BYTES_MAX`] becomes 0, which means unknown.
+/// Reads a size. A size above [`CONTENT_BYTES_MAX`], that of the largest blob that agents share,
+/// becomes 0, which means unknown.
 fn size<'de, D: Deserializer<'de>>(json: D) -> Result<u64, D::Error> {
     u64::deserialize(json).map(|size| if size > CONTENT_BYTES_MAX { 0 } else { size })
 }

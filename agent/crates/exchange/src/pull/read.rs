@@ -101,7 +101,8 @@ impl Pulls {
         RangeReader::open(self.clone(), read, Consumer::ExactTaskReader).await
     }
 
-    /// Opens a file of unknown length. `task` identifies the version that `request` refers to.
+    /// Opens an upstream's file of unknown length. `task` identifies the file's version that
+    /// `request` refers to.
     pub fn open_unknown_length(
         self: &Arc<Self>,
         task: TaskId,
@@ -186,7 +187,7 @@ async fn fetch_ahead(
         pulls_max: PULLS_MAX,
     };
     let handle = running::join_or_start(pulls, demand).await.ok()?;
-    // This reader reads nothing. The pull fetches the missing ranges for as long as it exists.
+    // This reader reads nothing, but while it exists, the pull fetches the `missing` ranges.
     let mut idle_reader = PullReader::pulled(handle.clone(), first_request.range, &missing);
     idle_reader.request_pieces();
     Some((idle_reader, handle.blob.keep_files_open().await))
@@ -199,8 +200,10 @@ fn open_checked(mut range: PlannedRange) -> BoxFuture<'static, Result<BlobStream
         let check = range.check;
         let byte_range = range.read.range.clone();
         let length = byte_range.end - byte_range.start;
-        let withheld_bytes = range.blob.sizes().withheld_bytes;
-        if matches!(check, Check::WithholdResumedEnd(_)) && length <= withheld_bytes {
+        let withheld_end_bytes = range.blob.sizes().withheld_bytes;
+        if matches!(check, Check::WithholdResumedEnd(_)) && length <= withheld_end_bytes {
+            // The client gets no byte before the check, so any read of this range can still fail
+            // with an error status.
             Arc::make_mut(&mut range.blob.request).is_withheld_entirely = true;
         }
         let blob = range.blob.clone();
@@ -226,16 +229,16 @@ fn open_checked(mut range: PlannedRange) -> BoxFuture<'static, Result<BlobStream
                 Ok(withhold_end(
                     bytes.chain(check).boxed(),
                     Some(length),
-                    withheld_bytes,
+                    withheld_end_bytes,
                 ))
             }
         }
     })
 }
 
-/// A second copy of a range that a client has requested with `no-cache`. It is cached in `form`,
-/// which is not the form that this client reads. Other clients may be served from this copy, so it
-/// must not keep bytes that the upstream no longer sends.
+/// A second copy of a range that a client has requested with `no-cache`. The cluster has it in
+/// `form`, which is not the form that this client reads. Other clients may be served from this
+/// copy, so it must not keep bytes that the upstream no longer sends.
 struct OtherCopy {
     blob: RequestedBlob,
     form: Form,
@@ -340,6 +343,7 @@ async fn check_earlier_bytes(blob: RequestedBlob, reread: Reread) -> Result<(), 
         while bytes.try_next().await?.is_some() {}
     }
     // The client may have its first bytes from the excerpt, so the excerpt's audit must end first.
+    // There is no audit if the blob has no digest, or this node has had no piece of its excerpt.
     if let Some(audit) = audit::latest_or_start(pulls, task) {
         audit.await;
     }

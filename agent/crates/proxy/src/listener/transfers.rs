@@ -20,7 +20,7 @@ use tokio_util::sync::CancellationToken;
 pub const REQUEST_GAP_MAX: Duration = Duration::from_secs(1);
 
 /// How long a stopping agent waits for jobs that send only short requests, such as those for tokens
-/// and manifests. This is also the longest that a client which merely polls can delay a stop.
+/// and manifests. A client that merely polls with such requests delays a stop no longer than this.
 const SHORT_REQUESTS_TIME_MAX: Duration = Duration::from_secs(5);
 
 /// How many times a stop waits for the same download by one client address. The worker processes of
@@ -67,8 +67,8 @@ fn hash(value: impl Hash) -> u64 {
 #[derive(Clone, Default)]
 pub struct Transfers {
     state: watch::Sender<TransferState>,
-    /// Cancelled once something, such as a stop signal, waits for the agent to exit. Idle tunnels
-    /// are then closed.
+    /// Cancelled once this agent is told to stop. In a retired agent, it is also cancelled once the
+    /// successor is told to stop. Idle tunnels are then closed.
     pub stopping: CancellationToken,
     /// Whether the listeners have stopped accepting clients for the moment.
     pub(super) is_paused: watch::Sender<bool>,
@@ -102,8 +102,8 @@ struct DrainingJobs {
     /// When the agent was told to stop.
     since: Instant,
     jobs: HashSet<u64>,
-    /// How many times each download has finished since the agent was told to stop, by the
-    /// download's hash.
+    /// How many times each download of content (`Transfer::is_content`) has ended since the agent
+    /// was told to stop, by the download's hash.
     finished_by_download: HashMap<u64, usize>,
 }
 
@@ -230,8 +230,8 @@ impl Transfers {
     /// Forces a moment without any transfer, even under steady load.
     ///
     /// Once the transfers that are running now have ended, the listeners pause for up to
-    /// `pause_max`, and new clients wait in the kernel's backlog. If the transfers that have begun
-    /// meanwhile all end within that pause, this returns with the listeners still paused. Otherwise
+    /// `pause_max`, and new clients wait in the kernel's backlog. If [`Self::wait_until_idle`]
+    /// returns within that pause, so does this function, with the listeners still paused. Otherwise
     /// the listeners resume for at least `pause_max`, and the attempt is repeated.
     ///
     /// If this future is cancelled, call [`Self::resume_accepting`].

@@ -48,7 +48,7 @@ pub(crate) struct Challenges {
     /// directly, and when that entry expires.
     tokens_through_agent: LruTable<RealmKey, (bool, Instant), ENTRIES_MAX>,
     /// The running probes of token services. Each decides an entry of `tokens_through_agent`, and
-    /// yields that decision.
+    /// yields that decision, never `None`.
     pub(super) realm_probes: SingleFlight<RealmKey, Option<bool>>,
     /// For each registry, the URL at which to request an anonymous token, and so to probe the token
     /// service. It comes from the latest challenge whose realm cannot have been influenced by a
@@ -56,9 +56,9 @@ pub(crate) struct Challenges {
     token_urls: LruTable<Server, Uri, ENTRIES_MAX>,
 }
 
-/// Returns whether a request is one that a registry would challenge first: a read of the root
-/// (`/v2/`) or of a repository's content, without `Authorization`. A request from which the agent
-/// has removed the client's credentials does not count.
+/// Returns whether a request is one that a client may send before it has signed in: a read of
+/// the root (`/v2/`) or of a repository's content, without `Authorization`. A request from which
+/// the agent has removed the client's credentials does not count.
 pub(super) fn is_read_before_sign_in(client_request: &ClientRequest, path: &RegistryPath) -> bool {
     let is_read_without_authorization = client_request.is_read()
         && !client_request.upstream_request.has_authorization()
@@ -117,7 +117,8 @@ impl Challenges {
     /// Learns a registry's token service from the challenge among a response's headers. If that
     /// service is new and the client's headers may have influenced the challenge's realm, the agent
     /// sends its own probe to `root`, the registry's `/v2/`, and uses the challenge that it gets
-    /// there. Returns `None` if nothing was learned.
+    /// there. `root` is `None` for a kind of request that never gets a stale response, such as a
+    /// push. Returns `None` if nothing was learned.
     pub(super) async fn learn_token_service(
         &self,
         monitor: &UpstreamMonitor,

@@ -2,10 +2,10 @@
 //! needs that for its *test*, in which the runtime is told to pull an image that cannot exist.
 //!
 //! A running agent records those requests, and this module asks it for them. When the first agent
-//! pod on a node starts, no agent runs yet. So this process, in the pod's init container, listens
-//! on those of the agent's ports that are free, for the duration of the test. This process closes
-//! each connection without a response, and the runtime then turns to the registry as it does while
-//! the agent is down.
+//! pod on a node starts, no agent runs yet. So this process, `darter node configure` in the pod's
+//! init container, listens on those of the agent's ports that are free, for the duration of the
+//! test. This process closes each connection without a response, and the runtime then turns to the
+//! registry as it does while the agent is down.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -122,9 +122,9 @@ impl Observer {
     /// Ends the test. docker and CRI-O begin a pull with `/v2/`, and the agent records the
     /// registry's challenge. A request for the test image tells the agent that the challenge
     /// belonged to the test, and the agent then forgets it. But if the token service refuses the
-    /// runtime, the runtime never sends that request, and the agent's diagnostics would report the
-    /// challenge as the refusal of a private image. So this function requests the test image in the
-    /// runtime's place.
+    /// runtime, the runtime never sends that request, and `darter why` would take the challenge for
+    /// the refusal of a private image. So this function requests the test image too, in case the
+    /// runtime has not.
     pub(super) async fn finish(
         self,
         setup: &RuntimeSetup<'_>,

@@ -1,11 +1,12 @@
 //! Lets the agent know when containerd will not fall back to a registry. containerd has a
 //! `hosts.toml` for each registry, which lists that registry's mirrors. The file *excludes* the
-//! registry if containerd does not resolve tags at the registry even after all mirrors have failed.
+//! registry if none of its hosts is the registry itself with the capability `resolve`. containerd
+//! then never asks the registry for a tag, even after all mirrors have failed.
 //!
-//! While a pull-through cache is down, the agent normally fails the request for a tag. containerd
-//! then falls back to the registry, and gets the newest image there. If a `hosts.toml` excludes the
-//! registry, the agent must instead serve the image that the cluster has for the tag, and must not
-//! probe the registry.
+//! The agent may get the registry's images from a pull-through cache. While only that cache is
+//! down, the agent normally fails the request for a tag. containerd then falls back to the
+//! registry, and gets the newest image there. If a `hosts.toml` excludes the registry, the agent
+//! must instead serve the image that the cluster has for the tag, and must not probe the registry.
 //!
 //! The agent is one of the file's mirrors. To tell it that the registry is excluded, its entry in
 //! the file makes containerd send `Cache-Control: darter-no-fallback` with each request.

@@ -60,7 +60,8 @@ pub struct HubRepository<'a, Api> {
     pub api: &'a Api,
     /// The hub's URL.
     pub hub: &'a str,
-    /// The model's name, which may select one file or folder of its repository.
+    /// An `hf://` name. It names a repository, which may also be a dataset, or one file or folder
+    /// of that repository.
     pub model: &'a Model,
 }
 
@@ -187,9 +188,9 @@ impl<Api: HubApi> HubRepository<'_, Api> {
     async fn list_path(&self, revision: &str) -> Result<Listing<Api::Error>, Api::Error> {
         let path = self.model.path();
         // The hub lists only folders, so a path that may be a file is looked up in its parent. The
-        // parent is listed first, because listing a file's own path would give a 404. Agents share
-        // a listing with each other, but not a 404, so that request would reach the hub once for
-        // each agent.
+        // parent is listed first, because listing a file's own path would give a 404. If the
+        // requests go through agents, those share a listing with each other, but not a 404. That
+        // request would thus reach the hub once for each agent.
         if self.model.possible_file_path().is_some() {
             let parent = path.rsplit_once('/').map_or("", |(parent, _)| parent);
             let is_recursive = false;
@@ -248,7 +249,7 @@ impl<Api: HubApi> HubRepository<'_, Api> {
 
     /// Returns the files in the description of the model's branch or tag, if the description names
     /// `commit` and is too short to have been truncated. A description that names no commit is
-    /// taken to describe `commit`.
+    /// taken to describe `commit`, and is the only kind accepted if `commit` is `None`.
     async fn described_files(&self, commit: Option<&str>) -> Option<Vec<ListedEntry>> {
         let with_sizes = true;
         let url = self

@@ -130,7 +130,7 @@ fn is_unknown_name(error: &DialError) -> bool {
         .any(|description| text.ends_with(description))
 }
 
-/// Returns the canonical names in a hosts file.
+/// Returns all names in a hosts file, including aliases, normalised by `canonical_host`.
 fn names_in_hosts_file(hosts: &str) -> BTreeSet<String> {
     let entries = hosts.lines().filter_map(|line| line.split('#').next());
     let names = entries.flat_map(|entry| entry.split_whitespace().skip(1));
