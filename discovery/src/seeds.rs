@@ -16,8 +16,8 @@ use tokio::time::{Instant, timeout};
 use crate::index::SourceId;
 use crate::{Discovery, SeedSource};
 
-/// [`Seeds::refresh`] does not list the Kubernetes objects again if the last list is younger than
-/// this, which limits the load on the Kubernetes API server.
+/// [`Seeds::refresh`] sends the Kubernetes API server no new list request if the last result is
+/// younger than this, which limits the load on that server.
 const LIST_AGE_MAX: Duration = Duration::from_secs(3);
 
 /// How long [`Seeds::refresh`] waits for a new list. A list that arrives later is there for the
@@ -30,8 +30,9 @@ pub(crate) struct SourceResults {
     /// The addresses that the configured sources have returned. The agent also tries addresses that
     /// it saved before its last restart, but those do not count here.
     pub(crate) found: BTreeSet<SocketAddr>,
-    /// The sources that are expected to find members, but currently yield no address, not even this
-    /// node's.
+    /// The sources that have no result yet, or currently yield no address, not even this node's.
+    /// The saved addresses and a fixed list that is configured as empty never count, because they
+    /// are not expected to find members.
     pub(crate) empty_sources: BTreeSet<SourceId>,
     /// The addresses that the sources have returned and that lead to this agent itself. They are
     /// collected only if the agent listens on an unspecified address, such as `0.0.0.0`.
@@ -58,8 +59,8 @@ impl Seeds {
         self.addresses.changed().await.is_ok()
     }
 
-    /// Returns the current addresses and marks them as seen for [`Self::changed`]. Despite the
-    /// name, it removes none of them.
+    /// Returns the current addresses and marks them as seen for [`Self::changed`]. The
+    /// addresses stay in the list.
     pub fn take(&mut self) -> BTreeSet<SocketAddr> {
         self.addresses.borrow_and_update().clone()
     }
@@ -70,9 +71,9 @@ impl Seeds {
         self.addresses.borrow().clone()
     }
 
-    /// Returns [`Self::addresses`], preceded by those of this agent's own addresses that a source
-    /// has returned. The own addresses are included only if the agent listens on an unspecified
-    /// address, such as `0.0.0.0`.
+    /// Returns the addresses that the sources have named: first those that lead to this agent
+    /// itself, and then [`Self::addresses`]. The former are included only if the agent listens on
+    /// an unspecified address, such as `0.0.0.0`.
     #[must_use]
     pub fn named(&self) -> Vec<SocketAddr> {
         let own_addresses = self
@@ -106,8 +107,8 @@ impl Seeds {
         }
     }
 
-    /// Descriptions of the configured sources that are expected to find members, but whose result
-    /// is empty or has not arrived yet.
+    /// Describes the sources whose result is empty or has not arrived yet, except the saved
+    /// addresses and a fixed list that is configured as empty.
     #[must_use]
     pub fn silent(&self) -> Vec<String> {
         let Some(results) = &self.results else {

@@ -10,9 +10,9 @@ pub use crate::added::Added;
 
 /// An identifier of an upstream. It is opaque, because members only need to know whether they use
 /// the same upstream. A key may also stand for less than a whole upstream: the key that the agent
-/// sends to homes is a hash of a URL together with the user who requests it, since a rate limit may
-/// apply to that user alone. The default key is a placeholder, for code that does not know the
-/// upstream.
+/// sends to homes is a hash of the blob's URL and the user name in the client's credentials, since
+/// a rate limit may apply to that user alone. The default key is a placeholder, for code that does
+/// not know the upstream.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]

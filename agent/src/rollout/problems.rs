@@ -105,6 +105,8 @@ fn describe_lack_of_room(pod: &Pod, old: Option<&Pod>) -> Option<String> {
     match old {
         // The old pod is terminating, so the node is about to have room.
         Some(old) if old.is_terminating => None,
+        // An agent makes room by getting its own pod deleted (see `make_room`). One that is
+        // docker's proxy must stay, because docker could not pull the new pod's image without it.
         Some(old) => Some(format!(
             "{name} has no room beside the running agent, so the rollout waits. That agent makes \
              room once its clients are idle, unless it serves docker. If the rollout keeps \

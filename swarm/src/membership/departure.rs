@@ -1,13 +1,13 @@
-//! Schedules the messages in which this member announces that it is leaving the cluster. They are
-//! repeated because datagrams get lost.
+//! Schedules the *leave messages*, in which this member announces that it is leaving the cluster.
+//! They are repeated because datagrams get lost.
 
 use std::time::{Duration, Instant};
 
-/// The number of announcements. Each is one round of gossip, which goes to up to five members.
-const ANNOUNCEMENT_COUNT: u32 = 3;
-const ANNOUNCEMENT_INTERVAL: Duration = Duration::from_millis(100);
+/// The number of leave messages. Each is one round of gossip, which goes to up to five members.
+const LEAVE_MESSAGE_COUNT: u32 = 3;
+const LEAVE_MESSAGE_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The schedule of the announcements that remain to be sent.
+/// The schedule of the leave messages that remain to be sent.
 #[derive(Debug, Default)]
 pub(super) struct Departure {
     next_due_at: Option<Instant>,
@@ -16,10 +16,10 @@ pub(super) struct Departure {
 }
 
 impl Departure {
-    /// Starts the schedule. The caller sends the first announcement itself, at `now`.
+    /// Starts the schedule. The caller sends the first leave message itself, at `now`.
     pub(super) fn begin(&mut self, now: Instant) {
-        self.next_due_at = Some(now + ANNOUNCEMENT_INTERVAL);
-        self.remaining_count = Some(ANNOUNCEMENT_COUNT - 1);
+        self.next_due_at = Some(now + LEAVE_MESSAGE_INTERVAL);
+        self.remaining_count = Some(LEAVE_MESSAGE_COUNT - 1);
     }
 
     /// Whether this member is leaving, or has left.
@@ -31,7 +31,7 @@ impl Departure {
         self.next_due_at
     }
 
-    /// Returns whether an announcement is due, which the caller must then send, and schedules the
+    /// Returns whether a leave message is due, which the caller must then send, and schedules the
     /// next one.
     pub(super) fn take_due_leave_message(&mut self, now: Instant) -> bool {
         if self.next_due_at.is_none_or(|due_at| now < due_at) {
@@ -43,7 +43,7 @@ impl Departure {
             self.remaining_count = Some(0);
             return false;
         }
-        self.next_due_at = Some(now + ANNOUNCEMENT_INTERVAL);
+        self.next_due_at = Some(now + LEAVE_MESSAGE_INTERVAL);
         self.remaining_count = Some(remaining_count - 1);
         true
     }

@@ -2,8 +2,7 @@
 //!
 //! Each upstream has a *controller* ([`Concurrency`]) that sets the number of concurrent runs.
 //! Credentials that the upstream rate-limits get a controller of their own, so that they do not
-//! slow down the pulls with other credentials. But if the upstream already rate-limits other
-//! credentials, the limit seems to apply to all, and no further controller is created.
+//! slow down the pulls with other credentials.
 //!
 //! This module also starts the upstream trials (`task::upstream_trial`). An upstream *wins* a trial
 //! if it is far faster than the peers, and *loses* otherwise. After a win, the pull fetches further
@@ -63,7 +62,9 @@ impl Node {
         controller.record(sample, &run_rates, now);
         let has_changed = controller.allowed_runs(now) != allowed_before;
         // If the upstream has asked for a pause, that counts as a rate limit on the pull's
-        // credentials. If they still use the upstream's controller, they may get their own.
+        // credentials. If they still use the upstream's controller, they get their own. The
+        // exception is an upstream that already rate-limits other credentials, since its limit then
+        // seems to apply to all.
         if sample.pause.is_some()
             && key != credentials_key
             && let Some(credentials_controller) = controller.split_off_limited(now)
@@ -158,6 +159,8 @@ impl Node {
             .pulls
             .iter()
             .any(|active| active.pull.downloader.waits_for_peers(now));
+        // The peers' rate is judged only while the node waits for them. The bytes in flight count
+        // as received, because their pieces may be almost complete.
         let bytes_in_flight = waits_for_peers.then_some(self.download_slots.bytes_in_flight());
         let Some(peers_bytes_per_second) = self
             .download_rate

@@ -34,8 +34,8 @@ pub enum Action {
         /// The request.
         request: PullPieceRequest,
     },
-    /// Call ReportPiece, which reports a run's progress and renews its lease. Then call
-    /// `handle_report_piece_response` with the request's lease, or `handle_home_failed`.
+    /// Call ReportPiece, which reports new pieces, and may renew or release a run's lease. Then
+    /// call `handle_report_piece_response` with the request's lease, or `handle_home_failed`.
     CallReportPiece {
         /// The home to call.
         home: NodeId,
@@ -83,13 +83,15 @@ pub enum Action {
         pieces: Vec<PieceRange>,
     },
     /// Send a range request to the upstream, but read its body only as [`Action::ReadBatch`] asks.
-    /// The exception is a scattered run, for which the downloader's `ranges_of_scattered_run`
-    /// returns the ranges to request: read its body without waiting for `ReadBatch`. Call
-    /// `handle_upstream_pieces` for the stored pieces, or `handle_upstream_failed`.
+    /// Call `handle_upstream_pieces` for the stored pieces, or `handle_upstream_failed`.
+    ///
+    /// The run of a scattered pull may consist of many short ranges, which the downloader's
+    /// `ranges_of_scattered_run` then returns. Request only those, and read the body without
+    /// waiting for `ReadBatch`.
     StartRun {
         /// The new run.
         run: RunId,
-        /// The pieces to request.
+        /// The pieces to request, or the span in which the short ranges lie.
         pieces: PieceRange,
     },
     /// Read the next pieces of a run's response. Store them together, unless the response stalls

@@ -9,8 +9,8 @@
 //! A `Register` call joins the task at a home. A `PullPiece` call asks the home for the holders of
 //! the pieces that this node lacks, or for a lease. A *report* in this module is a `ReportPiece`
 //! call, which tells the home about new pieces, and renews or releases a lease. A *sign of life* is
-//! any packet from the home. A run is *open*, and counts towards the limit on concurrent runs,
-//! until only its last few pieces remain and are being read.
+//! any packet from the home. A run is *open* until only its last few pieces remain and are being
+//! read. The limits on concurrent runs apply to open runs.
 
 mod calls;
 
@@ -33,9 +33,9 @@ use crate::{batch, run_length, scatter, times};
 
 /// Limit on the total size of the batches that a node's runs from one upstream are reading. A
 /// *batch* here is the consecutive pieces that a run reads and stores together. Each run holds its
-/// current batch in memory, so large batches allow fewer runs. A *partial read*, which is a pull
-/// whose readers want only some pieces, may exceed this limit, because each of its readers may have
-/// a run.
+/// current batch in memory, so large batches allow fewer runs, but at least `runs_per_node`. A
+/// *partial read*, which is a pull whose readers want only some pieces, may exceed this limit,
+/// because each of its readers may have a run.
 const RUN_BATCHES_BYTES_MAX: u32 = 48 << 20;
 
 /// The state of the calls to the homes.
@@ -306,7 +306,7 @@ impl HomeLink {
     }
 
     /// When to fail over unless the home shows a sign of life. Failover is cheap: the runs continue
-    /// under the next home, and a response from this home makes it current again.
+    /// under the next home, and this home becomes current again if it answers a later Register.
     fn failover_at(&self, timeouts: &SilenceEstimator) -> Option<Instant> {
         // `SILENCE` is the shortest timeout. `timeouts` lengthens it on a busy network.
         Some(self.waiting_since()? + timeouts.timeout(self.home()?, times::SILENCE))
@@ -459,7 +459,7 @@ impl Downloader {
 
     /// Sends the calls that are due.
     pub(super) fn drive_link(&mut self, now: Instant) {
-        // If this node has just been frozen, the home's response may be waiting unread.
+        // If this process has just gone without CPU, the home's response may be waiting unread.
         if self.may_judge_silence(now)
             && self
                 .link
@@ -482,7 +482,8 @@ impl Downloader {
             let request = RegisterRequest {
                 task: self.id,
                 geometry: Some(self.geometry),
-                have: self.stored_pieces_for_request(),
+                have: self.stored_pieces_if_any(),
+                // Another home may have leases for this task if this one does not rank first.
                 moved: self.link.has_ever_registered
                     || self.link.ranked_homes.first() != Some(&home),
                 runs: self.runs_to_register(),
@@ -517,7 +518,7 @@ impl Downloader {
         }
         let RunReport {
             lease,
-            release,
+            release: releases_lease,
             pause,
         } = next_report.unwrap_or_default();
         self.link.report_calls.unreported_pieces.sort_unstable();
@@ -528,7 +529,7 @@ impl Downloader {
             task: self.id,
             lease,
             pieces,
-            release,
+            release: releases_lease,
             // This asks the home to pause all members' requests to the upstream. `Added` wraps a
             // field that earlier releases lack.
             pause: Added(pause),
@@ -603,8 +604,8 @@ impl Downloader {
     /// is allowed none. Without the limit, one slow node might take the leases for all layers of an
     /// image.
     pub(super) fn node_allows_another_run(&self) -> bool {
-        // The node's limit is the highest of three: this pull's own, the current one for all pulls
-        // at this upstream, and the fixed `runs_per_node`.
+        // The node's limit is the higher of this pull's own and the current one for all pulls at
+        // this upstream. It is never below `runs_per_node`.
         let runs_max = self
             .upstream_runs
             .concurrent_runs_max()
@@ -614,8 +615,8 @@ impl Downloader {
                 < self.tuning.runs_per_node.max(runs_max)
     }
 
-    /// Whether a reader has waited at least `reader_priority_delay` for a piece that no neighbour
-    /// offers.
+    /// Whether a reader waits for a piece that no neighbour offers, and has waited for at least
+    /// `reader_priority_delay`, after which its piece takes priority over the rarest pieces.
     fn reader_needs_unoffered(&self, unoffered: &Bitmap, now: Instant) -> bool {
         let waits = |waiting: &WaitingReader| {
             now >= waiting.since + self.tuning.reader_priority_delay
@@ -755,17 +756,16 @@ impl Downloader {
         if is_partial {
             Mark::Only.put(&mut lacking);
         } else if self.readers.window_piece_count.is_some() {
-            // This pull normally fetches only a *window*, a limited number of pieces ahead of its
-            // readers, but now wants all pieces. `move_window` lifts the window only if the
-            // upstream could not resume the download. So the next request to the upstream may be
-            // the last, and `Mark::Last` asks for a lease that covers as much as one response can.
+            // A pull with a *window* fetches only a limited number of pieces ahead of its readers.
+            // It wants all pieces, as here, if the upstream ignores ranges or may refuse a later
+            // request. The next request to the upstream may then be the last, so `Mark::Last` asks
+            // for a lease that covers as much as one response can.
             Mark::Last.put(&mut lacking);
         }
         self.send_pull_piece(home, lacking, urgent, can_fetch, now);
     }
 
-    /// Returns `None` if no piece is stored.
-    fn stored_pieces_for_request(&self) -> Option<Bitmap> {
+    fn stored_pieces_if_any(&self) -> Option<Bitmap> {
         let stored = self.pieces.stored();
         (!stored.is_empty()).then(|| stored.clone())
     }
@@ -784,11 +784,11 @@ impl Downloader {
         self.link.pull_piece_calls.last_urgent_piece = urgent;
         let request = PullPieceRequest {
             task: self.id,
-            have: self.stored_pieces_for_request(),
+            have: self.stored_pieces_if_any(),
             lacking,
             urgent,
             can_fetch,
-            // `exchange::pull::task::registry` fills this in before the call is sent.
+            // The crate `exchange` fills in the `UpstreamKey` whose pauses apply to this pull.
             registry: Added::default(),
         };
         self.actions

@@ -49,7 +49,8 @@ pub enum Resource {
     Tag(String),
     /// `/v2/<name>/referrers/<digest>`.
     Referrers(Digest),
-    /// A list of repositories or tags, or the state of an upload.
+    /// A list of repositories or tags, or the state of an upload. A list of referrers also counts
+    /// if its name or digest is invalid.
     Listing,
     /// Any other path under `/v2`.
     Other,
@@ -79,7 +80,9 @@ impl RegistryPath {
             (_, Some((name, reference))) if is_repository_name(name) => {
                 (name, parse_manifest(reference))
             }
-            _ if is_listing(rest) => parse_referrers(rest).unwrap_or(("", Resource::Listing)),
+            _ if is_listing_or_upload(rest) => {
+                parse_referrers(rest).unwrap_or(("", Resource::Listing))
+            }
             _ => ("", Resource::Other),
         };
         let proves_registry = !matches!(
@@ -183,7 +186,7 @@ fn is_valid_prefix(prefix: &str) -> bool {
 }
 
 /// Returns whether the path after `/v2/` lists repositories, tags or referrers, or names an upload.
-fn is_listing(rest: &str) -> bool {
+fn is_listing_or_upload(rest: &str) -> bool {
     // A server could resolve a path with `..` to one outside the registry's API.
     if has_dot_segments(rest) {
         return false;
@@ -329,7 +332,7 @@ mod tests {
     /// HTTP servers disagree about case, percent-encoding, dots and doubled slashes in a path
     /// (security rule S28).
     #[test]
-    fn only_the_plain_form_is_a_blob() {
+    fn only_the_exact_form_of_the_specification_is_a_blob() {
         let hex = "ab".repeat(32);
         let digest = format!("sha256:{hex}");
         for name in [

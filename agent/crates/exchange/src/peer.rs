@@ -153,8 +153,8 @@ pub struct BatchRequest {
     /// The consecutive pieces to request.
     pub pieces: PieceRange,
     /// Whether this node will have to run the pieces through SHA-256, to check the digest of the
-    /// whole blob. If so, it asks the peer for midstates where possible, so that it can hash the
-    /// pieces on arrival.
+    /// whole blob. If so, it asks the peer for midstates where possible. With them, it can hash a
+    /// piece on arrival, without waiting until all earlier pieces of the blob are hashed.
     pub needs_sha256: bool,
 }
 
@@ -185,9 +185,9 @@ pub(crate) async fn fetch_pieces(
     let TurnTicket(ticket) = request.ticket;
     // On a processor on which `darter_sha256` is slow, midstates cost more than they save.
     let hashes_on_arrival = request.needs_sha256 && darter_sha256::is_fast_on_this_cpu();
-    // The ticket shows whether the peer's release can send *verification shortcuts*, which are
-    // midstates and vouchers. In `wants_midstates`, `None` asks for neither, `Some(false)` for
-    // vouchers, and `Some(true)` for both.
+    // *Verification shortcuts* are midstates and vouchers. A peer whose release can send them shows
+    // that by issuing tickets with high numbers. In `wants_midstates`, `None` asks for neither,
+    // `Some(false)` for vouchers, and `Some(true)` for both.
     let wants_midstates = request
         .ticket
         .allows_verification_shortcuts()
@@ -215,15 +215,15 @@ pub(crate) async fn fetch_pieces(
         TransportKind::Tcp => stream.send_last(&opening_frame).await?,
     }
     let mut piece_headers = Vec::new();
-    let mut received_bytes = 0;
+    let mut received_length = 0;
     for piece in pieces.iter() {
-        let end = received_bytes + geometry.piece_length(piece) as usize;
-        match receive_piece(&mut stream, &mut buffer[received_bytes..end]).await {
+        let end = received_length + geometry.piece_length(piece) as usize;
+        match receive_piece(&mut stream, &mut buffer[received_length..end]).await {
             Ok(Some((proof, mut shortcuts))) => {
                 // Midstates that this node did not ask for are ignored.
                 shortcuts.midstates.take_if(|_| !hashes_on_arrival);
                 piece_headers.push((piece, proof, shortcuts));
-                received_bytes = end;
+                received_length = end;
             }
             // The batch ends early. The pull requests the missing pieces again.
             Ok(None) | Err(PeerError::Busy | PeerError::PieceMissing) if piece > pieces.first => {
@@ -236,9 +236,9 @@ pub(crate) async fn fetch_pieces(
     // Closing the stream tells the peer that everything has arrived. That happens before the
     // checks, so that the peer does not wait for them.
     drop(stream);
-    let bytes = buffer.freeze(received_bytes);
+    let bytes = buffer.freeze(received_length);
     let check = move || vouchers.check_batch(&task, &geometry, piece_headers, bytes);
-    let checked = run_hashing(received_bytes, check).await;
+    let checked = run_hashing(received_length, check).await;
     // `run_hashing` fails if the agent is stopping.
     let checked = checked.map_err(|_| NetError::TransportClosed)?;
     Ok((checked.map_err(PeerError::InvalidResponse)?, transport_kind))

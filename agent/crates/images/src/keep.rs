@@ -58,7 +58,8 @@ const RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The reason an image is not kept as ordered.
 #[derive(Debug, thiserror::Error)]
 pub enum KeepError {
-    /// The image is not complete on this node, so no order was sent.
+    /// The image is not complete on this node, so no order was sent. The message names the likely
+    /// causes.
     #[error(
         "{0} cannot be kept: it has to fit into this node's cache, and `registries` has to name \
          its registry"
@@ -99,8 +100,7 @@ pub enum KeepError {
     Superseded(ImageName),
 }
 
-/// Issues and carries out orders to keep images. Each node has one, whether or not the node is a
-/// keeper of any image.
+/// Issues and carries out orders to keep images. Each node has one.
 pub(crate) struct Keeper {
     repositories: RepositoryPolicies,
     inventory: Arc<Inventory>,
@@ -151,8 +151,8 @@ impl Keeper {
     pub(crate) async fn keep(&self, name: &ImageName, copies: u8) -> Result<(), KeepError> {
         let image = self.inventory.find_by_exact_name(name).await;
         let image = image.ok_or_else(|| KeepError::NotHere(name.clone()))?;
-        // An order's `image.named_at` decides which of two orders for one name is the later one.
-        // For an operator's command, it is therefore set to the time of the command.
+        // `named_at` is normally the time at which the image got its name. It also decides which of
+        // two orders for one name is the later one, so it is set to the time of the command.
         self.place(&KeepOrder {
             image: Image {
                 named_at: SystemTime::now(),

@@ -64,7 +64,8 @@ pub(crate) enum ImageRequest {
     /// Orders the receiver to keep an image. While it works, it sends `None` once a second as a
     /// keepalive. The reply is a `Some(KeepReply)`.
     Keep(KeepOrder),
-    /// Like `List`, but each item is a `Some((ImageSummary, IsKeptByPlatform))`.
+    /// Like `List`, but each item is a `Some((ImageSummary, IsKeptByPlatform))`. This adds the
+    /// image's platforms that the receiver has, and whether it keeps each of them.
     ListPlatforms,
     /// Exchanges facts. The reply is a `FactReply`.
     Facts(FactRequest),
@@ -81,7 +82,8 @@ pub(crate) enum ImageRequest {
     RolloutBegun(UnpackPlan),
     /// Requests the upstreams that are down for the receiver. The reply is a `Vec<DownUpstream>`.
     ListUpstreamsDown,
-    /// Like `List`, but each item is a `Some(ImageCopy)`.
+    /// Like `ListPlatforms`, but each item is a `Some(ImageCopy)`. This adds the details of the
+    /// receiver's copy of the image that a forecast needs.
     ListCopies,
     /// Requests the receiver's facts about many images. The reply is a `Some((Scope, SentFacts))`
     /// for each group of facts, then `None`. The `Scope` names the group's repository or server.
@@ -95,8 +97,9 @@ pub(crate) enum ImageRequest {
     /// Requests the receiver's complete tasks. The reply is a `Some(Vec<Fingerprint>)` for each
     /// group of them, then `None`. A fingerprint is a short hash of a task's ID.
     ListTasks,
-    /// Has the receiver read the manifests in these tasks. The reply is a
-    /// `Some((TaskId, ManifestEntries))` for each that it has, then `None`.
+    /// Has the receiver read these manifests, each given by its task and its descriptor. The reply
+    /// is a `Some((TaskId, ManifestEntries))` for each that it has, then `None`. The entries are an
+    /// image's blobs, or an index's manifests.
     ReadManifests(Vec<(TaskId, ContentDescriptor)>),
 }
 

@@ -14,10 +14,10 @@ use darter_upstream::parse_decimal;
 use http::header::{ACCEPT_RANGES, CONTENT_LENGTH, CONTENT_RANGE, CONTENT_TYPE, RANGE};
 use http::{HeaderMap, HeaderValue, Response, StatusCode};
 
-/// Maximum number of ranges per request, which is the number of runs that the one lease of a
-/// scattered pull can cover. containerd's lazy-pulling snapshotters request all the ranges for one
-/// read at once. The agent refuses a request for more ranges of a blob, after which a snapshotter
-/// requests one range at a time.
+/// Maximum number of ranges per request, which is as many as the one lease of a scattered pull can
+/// cover. containerd's lazy-pulling snapshotters request all the ranges for one read at once. A
+/// request for more ranges of a registry's blob gets a 400, after which a snapshotter requests one
+/// range at a time.
 const RANGES_MAX: usize = darter_swarm::scatter::RUNS_MAX;
 
 /// Requests for ranges of a file, up to this total length, may share one *access check*: the

@@ -1,11 +1,14 @@
 //! Finds and removes tasks by their digest, for operators.
 //!
-//! A blob may be shared only among the clients of one upstream. The task ID of such a *per-upstream
-//! copy* contains the digest and a hash of that upstream. A blob can also be stored in parts, which
-//! are slices with a task each, or in an excerpt, a second task for short ranges. The IDs of parts
-//! and excerpts are hashes, and cannot be traced back to the digest. So once a blob is read in
-//! either of those forms, the task of the whole blob is added to `split_tasks`, a list that is
-//! saved on disk. The IDs of its parts and its excerpt are computed from that entry.
+//! Some blobs, such as those of an untrusted registry, are shared only among the clients of one
+//! upstream. The task ID of such a *per-upstream copy* contains the digest and a hash of that
+//! upstream.
+//!
+//! A blob can also be stored in parts, which are slices with a task each, or in an excerpt, a
+//! second task for short ranges. The IDs of parts and excerpts are hashes, and cannot be traced
+//! back to the digest. So the node saves a list of *split tasks* (`split_tasks`): the tasks that
+//! were read in parts, and the per-upstream copies that were read through their excerpt. The IDs of
+//! the parts and the excerpts are computed from its entries.
 //!
 //! `TaskId::content` is the digest of a task's bytes. `TaskId::digest` is the task's ID itself,
 //! which is written like a digest. The two are equal only for a blob that is named by its digest
@@ -117,8 +120,8 @@ impl Pulls {
         let removals: Vec<_> = tasks
             .map(|task| store.remove_unless_in_use(&task))
             .collect();
-        // The node remembers the length and the received bytes of each file that was read in parts.
-        // It forgets both, unless one of the tasks was in use and so could not be removed.
+        // For a file that was recently read in parts, the node remembers its length and how many
+        // bytes it has downloaded. It forgets both, unless a task was in use and was not removed.
         if !removals.contains(&Removal::InUse) {
             self.reads.forget_reads_in_parts(&with_copies);
         }

@@ -24,10 +24,12 @@ pub(super) fn excerpt_id_of(task: &TaskId) -> TaskId {
 }
 
 pub(super) fn is_excerpt(task: &TaskId) -> bool {
+    let id = task.digest();
+    let has_content_digest = task.content().is_some();
     // `TaskId::file` puts a prefix of its own before the hash, so `ID_MARKER` is not at the start
-    // of the ID. `task.content()` is the task's expected digest, and an excerpt has none.
-    let mut windows = task.digest().as_bytes().windows(ID_MARKER.len());
-    task.content().is_none() && windows.any(|window| window == ID_MARKER)
+    // of the ID.
+    let mut windows = id.as_bytes().windows(ID_MARKER.len());
+    !has_content_digest && windows.any(|window| window == ID_MARKER)
 }
 
 /// Returns the piece size of an excerpt: 4 KiB for a blob of up to 256 MiB. Beyond that, the piece

@@ -48,7 +48,8 @@ impl Pulls {
     }
 
     /// Signs and stores `bytes` as the first `piece_count` pieces of a blob. Then waits until the
-    /// blob is complete or has failed, and returns whether it is complete.
+    /// blob is complete or has failed, and returns whether it is complete. Any further pieces of
+    /// the blob must come from elsewhere.
     pub(super) async fn store_pieces_until_complete(
         &self,
         blob: &Arc<Blob>,

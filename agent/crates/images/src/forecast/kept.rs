@@ -29,7 +29,7 @@ const LOCAL_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// A node that has asked all members for their facts waits this long, times the number of its
 /// peers, before it asks again. However many nodes keep images, each member then gets about one
 /// query a second at most.
-const QUERY_DELAY_PER_MEMBER: Duration = Duration::from_secs(1);
+const QUERY_DELAY_PER_PEER: Duration = Duration::from_secs(1);
 
 /// Runs the health check for the kept images.
 pub(crate) struct KeptImagesCheck<'a> {
@@ -62,7 +62,7 @@ impl KeptImagesCheck<'_> {
             if !images.is_empty() && Instant::now() >= next_query_at {
                 gaps = self.ask_cluster(&forecaster, images).await;
                 next_query_at =
-                    Instant::now() + QUERY_DELAY_PER_MEMBER * self.members.others().len() as u32;
+                    Instant::now() + QUERY_DELAY_PER_PEER * self.members.others().len() as u32;
             }
             *lock(problem) = describe(&gaps);
         }
@@ -99,13 +99,12 @@ impl KeptImagesCheck<'_> {
 }
 
 /// Describes a kept image for the forecast. This node has all of the image, so no blob is missing.
-/// In a `shared` repository, `ImageSearch` is assumed to find the image both by digest and by name.
 /// The names of the image's platforms, such as `linux/amd64`, stay empty, because the health check
 /// does not show them.
 fn to_located_image(image: Image) -> Option<LocatedImage> {
-    let root = image.root()?.digest;
+    let top_manifest = image.root()?.digest;
     Some(LocatedImage {
-        root,
+        root: top_manifest,
         platforms: image
             .child_manifests()
             .map(|digest| (digest, String::new()))
@@ -117,8 +116,10 @@ fn to_located_image(image: Image) -> Option<LocatedImage> {
         // has all of its blobs.
         complete_manifests: BTreeSet::new(),
         lacks_member_replies: false,
+        // The next two fields count only in a `shared` repository. They assume that other nodes
+        // find this node's copy there, both by its digest and by its name.
         is_shared_by_digest: true,
-        shared_digest_for_name: Some(root),
+        shared_digest_for_name: Some(top_manifest),
         is_on_member_of_old_release: false,
     })
 }

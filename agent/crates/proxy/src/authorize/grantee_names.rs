@@ -36,13 +36,14 @@ pub(super) struct GranteeName {
     pub(super) in_repository: Grantee,
     /// The name in the facts about the registry as a whole.
     pub(super) at_registry: Grantee,
-    /// Whether the secret is retired: it has been removed from this agent's configuration. Grants
-    /// are found and revoked under this name, but no new grant is stored under it.
+    /// Whether the secret is retired: it is not in this agent's configuration, but the fact store
+    /// still has the key that was derived from it. Grants are found and revoked under this name,
+    /// but no new grant is stored under it.
     pub(super) is_secret_retired: bool,
 }
 
 impl From<Grantee> for GranteeName {
-    /// An anonymous client has the same name everywhere, and that name depends on no secret.
+    /// The name of an anonymous identity is the same everywhere, and depends on no secret.
     fn from(anonymous: Grantee) -> Self {
         Self {
             in_repository: anonymous,
@@ -102,8 +103,9 @@ impl PasswordHasher {
     ) -> Option<Vec<GranteeName>> {
         Some(match identity {
             OutageIdentity::NoCredentials => vec![Grantee::NoCredentials.into()],
+            // The token service has issued this token to a client without credentials.
             OutageIdentity::AnonymousToken => vec![Grantee::AnonymousToken.into()],
-            // Nobody can guess a signed token, so it needs no slow hash.
+            // Unlike a password, a registry's token cannot be guessed, so it needs no slow hash.
             OutageIdentity::UntracedToken(token_hash, _expiry) => {
                 self.keyed_names(Grantee::Token, token_hash.as_bytes(), repository)
             }

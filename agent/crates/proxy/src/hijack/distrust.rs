@@ -11,8 +11,8 @@ use darter_common::server::Server;
 /// Minimum interval between warnings for one intercepted host, because docker retries repeatedly.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
-/// The number of hosts whose last warning is remembered. The least recently seen is evicted, and
-/// may then get another warning early.
+/// The number of hosts whose last warning is remembered. Beyond it, the host whose certificate was
+/// least recently rejected is forgotten, and may then get another warning early.
 const HOSTS_MAX: NonZeroUsize = NonZeroUsize::new(100).unwrap();
 
 /// The hosts with a recent warning.

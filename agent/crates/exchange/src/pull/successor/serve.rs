@@ -1,5 +1,5 @@
-//! The successor's side of a hot restart: answers the requests of the *retired agent*, which is the
-//! one that this agent has replaced. That agent asks for the rest of a read, or has this agent
+//! The successor's side of a hot restart: answers the requests of the *predecessor*, the retired
+//! agent that this agent has replaced. That agent asks for the rest of a read, or has this agent
 //! deliver a notice about wrong bytes.
 
 use std::sync::Arc;
@@ -22,20 +22,21 @@ impl Pulls {
             match request {
                 Request::Read(read, delivered) => {
                     // `delivered` describes the bytes that the retired agent's client already has.
-                    // It has a checksum if the client reads a whole blob that had not matched its
-                    // digest yet. `remainder::open` then reads the blob again from its start, to
-                    // check those bytes. `is_verified` skips that second read: it says that the
-                    // copies of both agents have matched the digest.
+                    // If the client reads a whole blob, `remainder::open` checks those bytes by
+                    // reading the blob again from its start. That is unnecessary if the copies of
+                    // both agents have matched the digest. For a whole blob, the retired agent
+                    // sends a checksum unless its copy has matched.
                     let is_verified =
                         delivered.checksum.is_none() && self.find_complete(&read.task()).is_some();
                     let open = |read| RangeReader::open(self.clone(), read, Consumer::Predecessor);
                     remainder::open(&self, read, delivered, is_verified, open).await
                 }
                 // The retired agent has no connections to the members, so this agent delivers its
-                // notice about wrong bytes to `member_count` of them. A notice asks its recipient
-                // for one of three things: to record that clients got wrong bytes, to discard a
-                // wrong copy, or to say whether it refuses to let a client resume. `notify` returns
-                // `true` if any recipient has recorded, has discarded or refuses.
+                // notice about wrong bytes to the `member_count` peers that rank highest for the
+                // task. A notice asks its recipient for one of three things: to record that clients
+                // got wrong bytes, to discard a wrong copy, or to say whether such a record forbids
+                // a client to resume its download. `notify` returns `true` if any recipient has
+                // recorded, has discarded or forbids.
                 Request::Notify(task, member_count, notice) => {
                     if wrong_bytes::notify(&self, &task, member_count, notice).await {
                         // The protocol has no boolean reply, so this error stands for `true`, and
