@@ -15,7 +15,7 @@ pub fn completion(shell: Shell, mut command: Command) -> ExitCode {
     print(String::from_utf8_lossy(&script).trim_end())
 }
 
-/// Prints a man page for `command` and for each of its subcommands.
+/// Prints a man page for `command` and for each of its visible subcommands, except `help`.
 #[must_use]
 pub fn manual(mut command: Command) -> ExitCode {
     // Building gives each subcommand its full name, which begins with the names of its parents.

@@ -28,9 +28,9 @@ pub(super) fn prepare_disk(context: &HoldContext, starting: &[HoldEntry]) {
 /// Updates the *volume links*, the symlinks through which the pods of each Kubernetes namespace
 /// mount the held folders.
 ///
-/// A folder whose entry now names other content is hidden from new pods (`unpublish`) before any
-/// link is created. A pod in a namespace that was just added to the entry may already be waiting to
-/// mount its volume, and would otherwise get the old content.
+/// A folder whose entry now names other content is hidden from new pods before any volume link is
+/// created. A pod in a namespace that was just added to the entry may already be waiting to mount
+/// its volume, and would otherwise get the old content.
 fn update_volume_links(context: &HoldContext, starting: &[HoldEntry]) -> io::Result<()> {
     let current_list = context.status.entries();
     // This removes the links that no entry of the current list needs.
@@ -109,9 +109,10 @@ pub(super) async fn remove(context: &HoldContext, name: &str) -> bool {
             .await;
             upkeep::sweep_old_revisions(context).await;
             if record.is_some() {
-                // `sweep_old_revisions` deletes only from held folders. This sweep runs the cache's
-                // eviction.
-                context.preheats.store.sweep().await;
+                // `sweep_old_revisions` deletes only from held folders. This sweep evicts any idle
+                // blobs from the cache, and further ones if the cache exceeds its limits.
+                let cache = &context.preheats.store;
+                cache.sweep().await;
                 tracing::info!(entry = name, "an entry was removed");
             }
             true

@@ -1,5 +1,5 @@
 //! The CAs that a container runtime trusts for its registries. The agent imports them: it trusts
-//! each CA for the same registry as the runtime does. Messages call an imported CA *adopted*.
+//! each CA for the same registry as the runtime does. Some messages call such a CA *adopted*.
 //!
 //! The agent may be unable to read the runtime's files. So `darter node configure` writes a *list*
 //! of those files, with their contents, next to the agent's configuration file. When that command
@@ -110,7 +110,7 @@ impl ImportedCas {
     }
 }
 
-/// Reads a list. A missing one is empty.
+/// Reads a list. One that is missing, or in a directory that cannot be entered, is empty.
 ///
 /// # Errors
 /// Fails if the list is unreadable, too long or invalid, or if somebody other than root and the
@@ -122,6 +122,7 @@ pub fn read(path: &Path) -> Result<Vec<ListedCa>, String> {
     let directory = path.with_file_name(".").metadata();
     let has_trusted_owner =
         metadata.uid() == 0 || directory.is_ok_and(|directory| directory.uid() == metadata.uid());
+    // This also refuses a symlink, whose own mode is always 0777 on Linux.
     if !has_trusted_owner || metadata.mode() & GROUP_OR_OTHERS_WRITE != 0 {
         return Err(format!(
             "other users can write {}: it must be a regular file that belongs to root or to the \

@@ -4,9 +4,10 @@
 //! index that it points to.
 //!
 //! The names are saved on disk, so that a restart of the agent does not repeat a request that the
-//! registry has refused. Each name also has the time at which containerd assigned it. If the time
-//! of the confirmation counted instead, an old image would look newly pulled, and would displace
-//! newer images where the `keep` setting retains only the latest ones.
+//! registry has refused. Each name also has the time at which containerd assigned it, which serves
+//! as the time of the image's pull. The image's facts have only the time of the confirmation. Dated
+//! by its facts, an old image would look newly pulled, and would displace newer images where the
+//! `keep` setting retains only the latest ones.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -54,9 +55,9 @@ impl UnseenPulls {
     }
 
     /// Updates the names from containerd's `images`, which must be sorted by `named_at`, newest
-    /// first. `confirmed` has the names that a registry has confirmed, according to the facts. Such
-    /// a name is not added. It stays if it is already tracked with the same target, because its
-    /// `named_at` is still needed.
+    /// first. `confirmed` has the names whose manifest the facts record, from a pull through the
+    /// agent or from a confirmation. Such a name is not added. It stays if it is already tracked
+    /// with the same target, because its `named_at` is still needed.
     pub(crate) fn update(&self, images: &[Image], confirmed: &BTreeSet<ImageName>) {
         let mut names = lock(&self.names);
         let before = std::mem::take(&mut *names);
@@ -112,7 +113,8 @@ impl UnseenPulls {
 /// Returns an image's own name, and a name of the form `REPOSITORY@DIGEST` for each of its
 /// manifests. Each name is paired with its target.
 pub(crate) fn names_with_digests(image: &Image) -> Vec<(ImageName, Digest)> {
-    let by_own_name = image.root().map(|root| (image.name.clone(), root.digest));
+    let top_manifest = image.root();
+    let by_own_name = top_manifest.map(|manifest| (image.name.clone(), manifest.digest));
     let manifests = image
         .contents
         .iter()

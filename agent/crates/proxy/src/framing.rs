@@ -18,7 +18,8 @@ use crate::outcome::Refusal;
 
 /// Returns whether the connection must close after this request, because its body is chunked or it
 /// asks for an upgrade. [`heads`] cannot skip a chunked body, and so could not inspect the next
-/// request. Upgrades are not supported, and clients continue without them (RFC 9110, 7.8).
+/// request. The agent supports no upgrade, and responds to such a request without switching
+/// protocols (RFC 9110, 7.8).
 ///
 /// The connection also closes after a request with `Expect` and an empty body. hyper sends no
 /// `100 Continue` for such a request, and botocore 1.29.27 then reuses the status of this request's
@@ -90,12 +91,11 @@ pub(crate) fn check_safe_to_forward<B: Body>(request: &Request<B>) -> Result<(),
 /// Requires one valid or empty `Host` header (RFC 9112, section 3.2). Versions other than HTTP/1.1
 /// may omit it.
 fn check_host(version: Version, headers: &HeaderMap) -> Result<(), Refusal> {
+    let is_valid_authority = |text: &str| Server::https(text).is_ok();
     let mut hosts = headers.get_all(HOST).iter();
     let is_valid = match (hosts.next(), hosts.next()) {
         (None, _) => version != Version::HTTP_11,
-        (Some(host), None) => {
-            host.is_empty() || host.to_str().is_ok_and(|text| Server::https(text).is_ok())
-        }
+        (Some(host), None) => host.is_empty() || host.to_str().is_ok_and(is_valid_authority),
         (Some(_), Some(_)) => false,
     };
     if is_valid {

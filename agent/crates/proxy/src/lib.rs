@@ -28,14 +28,14 @@
 //! | `documents` | saves small responses, such as a hub's listings, for outages |
 //! | `framing` | rejects ambiguous requests, to prevent request smuggling |
 //! | `hijack` | intercepts TLS |
-//! | `links` | rewrites the URLs in an upstream's response |
+//! | `links` | maps the URLs in an upstream's response to paths of the agent, where possible |
 //! | `per_registry` | has the type for a setting that individual registries can override |
 //! | `provider` | has the trait through which the proxy reads blobs from the swarm |
 //! | `realm` | is the agent's own token service |
-//! | `rewrite` | rewrites the pages of package indexes and the listings of hubs while they stream |
+//! | `rewrite` | edits the pages of package indexes and the listings of hubs while they stream, so that clients download the listed files through the agent |
 //! | `routes` | finds the routes that an image's pulls would take, for the forecast |
 //! | `runtime_requests` | records which runtime sends requests for which registry |
-//! | `seal` | encrypts credentials, so that a client can carry them for the agent |
+//! | `seal` | encrypts credentials that a client sends with its requests, so that only the agent can read them and need not store them |
 //! | `signed` | recognises the query parameters of signed URLs |
 //!
 //! The crate `darter_upstream` is the HTTP client for upstreams, and `darter_exchange::pull` brings

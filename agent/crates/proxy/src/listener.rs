@@ -94,9 +94,9 @@ enum Upgrade {
         upstream_stream: UpstreamStream,
         /// Counts the tunnel and its bytes in the metrics.
         metrics_guard: TunnelCounters,
-        /// Identifies the client's pull or push to which the tunnel belongs. A stopping agent
-        /// decides by this whether it waits for the tunnel.
-        purpose: TransferPurpose,
+        /// Groups the tunnel with related transfers of the same client. A stopping agent decides by
+        /// this whether it waits for the tunnel.
+        transfer_key: TransferPurpose,
         /// The tracing span of the CONNECT.
         span: Span,
     },
@@ -133,7 +133,8 @@ pub struct Proxy {
     tls: Option<ServerIdentity>,
     /// Performs TLS interception, if any host is configured for it.
     pub(crate) hijack: Option<TlsInterceptor>,
-    /// Limits the number of concurrent HTTP/2 requests.
+    /// Limits the concurrent HTTP/2 requests of all connections together. There are as many slots
+    /// as for connections.
     http2_request_slots: Arc<Semaphore>,
     /// How long clients have to finish at shutdown.
     drain_timeout: Duration,
@@ -153,6 +154,7 @@ impl Proxy {
         facts: Arc<FactStore>,
         metrics: Arc<Metrics>,
     ) -> Result<Self, ProxyError> {
+        // Otherwise the first TLS handshake would wait for the seeding.
         tls::seed_random_generator();
         let hijack = settings
             .hijack
@@ -187,8 +189,8 @@ impl Proxy {
     /// or unpack, the proxy then also downloads the blobs that a client skips when it pulls that
     /// image.
     ///
-    /// This method also lets other members confirm outages, and loads the outages that the previous
-    /// agent has saved for a hot restart.
+    /// This method also lets this agent and other members ask each other to confirm outages, and
+    /// loads the outages that the previous agent has saved for a hot restart.
     #[must_use]
     pub fn with_images(mut self, images: Arc<Images>) -> Self {
         let monitor = &self.pipeline.services().monitor;
@@ -245,7 +247,7 @@ impl Proxy {
         let span = span::for_request(&head.method);
         let request_body = None;
         let handled = self.pipeline.produce_outcome(head, request_body, &inbound);
-        let (_, outcome) = handled.instrument(span.clone()).await?;
+        let (_identified_request, outcome) = handled.instrument(span.clone()).await?;
         let mut reply = outcome?;
         reply.response = reply
             .response
@@ -253,9 +255,9 @@ impl Proxy {
         Ok(reply)
     }
 
-    /// A hub repository's *documents* are its small responses, which are saved for outages. Returns
-    /// the value that computes the task under which each is saved. `url` and `headers` are those of
-    /// a preheat's request for that repository. Returns `None` if the cluster does not save that
+    /// A hub repository's *documents* are its small responses, each of which is saved for outages
+    /// as a task. The result gives the IDs of those tasks. `url` and `headers` are those of a
+    /// preheat's request for that repository. Returns `None` if the cluster does not save that
     /// repository's documents.
     #[must_use]
     pub fn hub_documents(&self, url: Uri, headers: HeaderMap) -> Option<HubDocuments> {
@@ -310,8 +312,8 @@ impl Proxy {
                 endpoints_only: matches!(kind, ListenerKind::Endpoints),
                 is_pass_through_mode: matches!(kind, ListenerKind::PassThrough),
                 mirror_port_registry: match kind {
-                    ListenerKind::Mirror(remote) => {
-                        self.pipeline.identifier.registry_of_mirror_port(remote)
+                    ListenerKind::Mirror(registry) => {
+                        self.pipeline.identifier.registry_of_mirror_port(registry)
                     }
                     _ => None,
                 },
@@ -334,9 +336,9 @@ impl Proxy {
                         is_trusted_client: is_loopback_client
                             && (listens_on_loopback || listener_inbound.is_pass_through_mode),
                         is_loopback_client,
-                        // The client is on this host, and has connected to the address that
-                        // `darter node configure` gives a runtime: loopback, or the listener's
-                        // only address.
+                        // `darter node configure` points this host's runtime at loopback, or at the
+                        // listener's only address. The runtime's connections then also come from
+                        // that address.
                         is_at_runtime_address: is_loopback_client || listen_ip == Some(client.ip()),
                         agent_address: stream.get_ref().local_addr().ok(),
                         ..listener_inbound.clone()
@@ -406,11 +408,11 @@ impl Proxy {
                 Upgrade::Tunnel {
                     upstream_stream,
                     metrics_guard,
-                    purpose,
+                    transfer_key,
                     span,
                 },
             ) => {
-                let mut transfer = self.transfers.begin(purpose);
+                let mut transfer = self.transfers.begin(transfer_key);
                 let _in_use = connection.activity.track_request_or_tunnel();
                 let stopping = &self.transfers.stopping;
                 let relayed = tunnel::relay(client, upstream_stream, &metrics_guard, stopping);
@@ -440,8 +442,8 @@ impl Proxy {
         let span = span::for_request(request.method());
         let body_span = span.clone();
         let handled = async move {
-            let purpose = TransferPurpose::for_request(connection.client_ip, &request);
-            let mut transfer = self.transfers.begin(purpose);
+            let transfer_key = TransferPurpose::for_request(connection.client_ip, &request);
+            let mut transfer = self.transfers.begin(transfer_key);
             let in_use = connection.activity.track_request_or_tunnel();
             let is_blob = request.uri().path().contains("/blobs/");
             let is_get = request.method() == Method::GET;
@@ -455,9 +457,9 @@ impl Proxy {
                 response.headers_mut().insert(CONNECTION, close);
             }
             // A stopping agent waits for the next request of a client that is transferring content.
-            // Content is a blob's download, every request of a blob's push, any range, and any
-            // response that is as long as the smallest file that the swarm shares
-            // (`SWARM_FILE_BYTES_MIN`).
+            // Content is a blob's download, a blob's request with any other method (as in a push),
+            // any range, and any response that is as long as the smallest file that the swarm
+            // shares (`SWARM_FILE_BYTES_MIN`).
             transfer.is_content = is_blob && (!is_get || response.status().is_success())
                 || response.status() == StatusCode::PARTIAL_CONTENT
                 || response.size_hint().lower() >= SWARM_FILE_BYTES_MIN;
@@ -543,7 +545,7 @@ impl Proxy {
             Upgrade::Tunnel {
                 upstream_stream,
                 metrics_guard,
-                purpose: TransferPurpose::for_request(connection.client_ip, request),
+                transfer_key: TransferPurpose::for_request(connection.client_ip, request),
                 span: Span::current(),
             }
         } else {
@@ -554,7 +556,7 @@ impl Proxy {
         Ok(())
     }
 
-    /// Ends the client's TLS connection inside a tunnel to `host`, and serves the requests in it.
+    /// Acts as the TLS server inside a tunnel to `host`, and serves the client's requests there.
     /// `outer` is the connection that carries the tunnel.
     async fn serve_intercepted(
         self: &Arc<Self>,
@@ -570,6 +572,7 @@ impl Proxy {
             Err(error) => {
                 let metrics = &self.pipeline.services().metrics;
                 let host = host.authority();
+                // A failed handshake counts as a request that the agent has refused.
                 metrics.client_refusals.inc();
                 tracing::info!(%host, error = %error_chain(&error), "cannot terminate a client's TLS");
                 // `rejection_detail` is `Some` only if the client has rejected the agent's

@@ -1,14 +1,18 @@
 //! Requests blobs and files, following the upstream's redirects.
 //!
 //! An upstream's *storage* is the other server to which it redirects downloads, such as S3 or a
-//! CDN. A request's *destination* is the URL to which its redirects must lead (see
-//! `UpstreamRequest::destination`). A *cached target* is the URL to which the upstream has recently
-//! redirected the same request, usually a signed URL of its storage (see `redirect_cache`). A
-//! request's `sent_url` is its `url`, plus the `ns` parameter if it goes to a pull-through cache.
+//! CDN. A *cached target* is the URL to which the upstream has recently redirected the same
+//! request, usually a signed URL of its storage (see `redirect_cache`). A request's `sent_url` is
+//! its `url`, plus the `ns` parameter if it goes to a pull-through cache.
+//!
+//! A request for a file may have a *destination*: the URL, without scheme and signature, to which
+//! its redirects must lead. Two files behind redirects may have the same `ETag` or `Last-Modified`,
+//! so those headers alone do not show that a response has the right file.
 //!
 //! A request's `Purpose` decides the timeouts of its connection. `ContentOrAccessCheck` is the
-//! purpose of the agent's own requests for content, and `ReadWithoutFailover` that of most
-//! forwarded reads. An *access check* asks the upstream whether a client may read a blob or a file.
+//! purpose of the agent's own requests for content, and `ReadWithoutFailover` that of the
+//! forwarded reads that get no stale response in an outage. A *read* is a GET or a HEAD. An *access
+//! check* asks the upstream whether a client may read a blob or a file.
 
 use std::ops::Range;
 
@@ -82,7 +86,8 @@ type FollowResult = Result<FollowedResponse, UpstreamError>;
 
 impl Upstream {
     /// Requests a range like [`Self::request_blob`], and retries once if the redirect target
-    /// refuses. A signed URL may have expired, and the upstream then issues a fresh one.
+    /// refuses with a 4xx other than 429. A signed URL may have expired, and the upstream then
+    /// issues a fresh one.
     pub async fn get_range(&self, request: &UpstreamRequest, range: &Range<u64>) -> FollowResult {
         self.get_ranges(request, std::slice::from_ref(range)).await
     }
@@ -219,6 +224,7 @@ impl Upstream {
         if loses_tls(&requested, &target) {
             return None;
         }
+        // As after a redirect, the requested server's private CA is trusted for the destination.
         target.inherited_ca = self.private_ca(&requested);
         let followed = self.get_ranges_from_target(request, target, ranges).await;
         followed
@@ -290,8 +296,8 @@ impl Upstream {
         url: &Uri,
         headers: HeaderMap,
     ) -> FollowResult {
-        let adds_no_credentials = Auth::default();
-        let first_hop = self.first_hop(url, &adds_no_credentials)?;
+        let only_callers_credentials = Auth::default();
+        let first_hop = self.first_hop(url, &only_callers_credentials)?;
         let purpose = Purpose::ReadWithoutFailover;
         let allows_plain_http = false;
         self.follow_redirects(purpose, allows_plain_http, method, first_hop, headers)
@@ -324,9 +330,11 @@ impl Upstream {
 
     fn first_hop(&self, url: &Uri, auth: &Auth) -> Result<Hop, UpstreamError> {
         Ok(Hop {
+            target: self.target(url)?,
             by_requested_server: true,
+            has_left_manifest_api: false,
+            storage_headers: HeaderMap::new(),
             auth: auth.clone(),
-            ..Hop::to_other_host(self.target(url)?)
         })
     }
 
@@ -396,7 +404,7 @@ impl Upstream {
                     "it redirected to a host that is down",
                 ));
             }
-            // If a redirect has led to another registry, a rate limit there applies only to the
+            // If a redirect has led to another registry, a 429 or 503 there may apply only to the
             // agent's anonymous requests. The client gets the redirect, because it may have
             // credentials for that registry.
             if let Some(retry_after) = error_class.and_then(ErrorClass::pause)

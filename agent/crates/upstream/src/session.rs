@@ -3,8 +3,8 @@
 //!
 //! A token stays valid after its password has been revoked. A container runtime uses a token only
 //! for the pull that it was fetched for, so a revoked password fails at the next pull. A sign-in
-//! session does the same. In this module, *pull* is short for an image pull: a client's series of
-//! requests for one image.
+//! session likewise forgets its token between pulls. In this module, *pull* is short for an image
+//! pull: a client's series of requests for one image.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;

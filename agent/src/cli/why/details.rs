@@ -4,7 +4,8 @@
 //!
 //! A report's `latest_rollout_pulls` are those of the latest *rollout*: pulls of the same content,
 //! on any nodes, with no long gap between them. A pull's `upstream_reason` says why it has used the
-//! upstream although peers may have had the bytes.
+//! upstream although peers may have had the bytes. Without such a reason, it has fetched from the
+//! upstream only what no peer offered yet.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -41,7 +42,7 @@ pub(super) fn pull_table(report: &WhyReport<'_>, is_verbose: bool) -> String {
         if report.has_several_names {
             node_cell += &format!(" {}", short_name(&pull.name));
         }
-        let ended_cell = if pull.is_running {
+        let end_time_cell = if pull.is_running {
             "still running"
         } else {
             &pull.ended
@@ -49,7 +50,7 @@ pub(super) fn pull_table(report: &WhyReport<'_>, is_verbose: bool) -> String {
         let received_bytes = pull.from_peers.saturating_add(pull.from_upstream);
         let cells = [
             node_cell,
-            ended_cell.to_owned(),
+            end_time_cell.to_owned(),
             ByteSize(pull.bytes).to_string(),
             format_duration_ms(pull.duration_ms),
             format!("{} %", percent(pull.from_peers, received_bytes)),
@@ -73,8 +74,8 @@ pub(super) fn pull_table(report: &WhyReport<'_>, is_verbose: bool) -> String {
 }
 
 /// Lists what a pull has waited for, each with its share of the waiting time. The cell is a dash if
-/// the pull was too short to measure, or if the measured waits cover less than half of its
-/// duration.
+/// the pull has no `main_wait`, because it was too short to measure, or because the measured waits
+/// cover less than half of its duration.
 fn waits_cell(pull: &PullSummary) -> String {
     if pull.main_wait().is_none() {
         return "-".to_owned();
@@ -90,8 +91,8 @@ fn waits_cell(pull: &PullSummary) -> String {
     shares.join(", ")
 }
 
-/// Returns the causes, the next steps, the nodes that the report lacks, and the failed health
-/// checks.
+/// Returns the causes, the next steps, the outages, the nodes that the report lacks, and the failed
+/// health checks.
 pub(super) fn notes(report: &WhyReport<'_>) -> Vec<String> {
     let view = report.view;
     let mut notes = upstream_reasons(report);
@@ -172,7 +173,7 @@ fn tunnelled_hosts_note(view: &WhyView) -> Option<String> {
     ))
 }
 
-/// Lists the possible reasons why no node has a trace of the queried name.
+/// Lists the possible reasons why no node has a record of the queried name.
 fn advice_without_pulls(report: &WhyReport<'_>) -> Option<String> {
     let mut failed_checks = report.view.nodes.iter().flat_map(|node| &node.problems);
     let has_failed_runtime_check =
@@ -185,6 +186,7 @@ fn advice_without_pulls(report: &WhyReport<'_>) -> Option<String> {
             );
         }
         WhyQuery::ImageOrFile(_) if has_failed_runtime_check => return None,
+        // A name without a host may also lack the beginning of its path.
         query if query.lacks_host() => "the name lacks a part of its path, the container runtime \
              already had it, or the runtime does not use darter for its registry. Give the whole \
              name, with its registry. `darter status` lists a node's recent pulls"

@@ -27,7 +27,7 @@ const SUPPORTED_KEYS: [&str; 12] = [
 ];
 
 /// The note for v1's key `insecure` and its flag `--insecure`. v1 could ignore certificate errors,
-/// but this agent never does.
+/// but this agent never does. The note's `certs` is v1's key for CA files, which can be imported.
 pub(super) const INSECURE_NOTE: &str = "left out: certificates are always checked. Use certs for a private CA, or \
      registries.HOST.insecure_http for plain HTTP";
 

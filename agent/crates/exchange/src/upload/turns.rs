@@ -1,5 +1,5 @@
-//! Gives turns to a peer, one at a time, for as long as it requests them. The node's loop decides
-//! whose turn is next.
+//! Gives a peer one turn for each of its requests. The peer may request its next turn before it has
+//! used the previous one. The node's loop decides whose turn is next.
 
 use std::collections::VecDeque;
 
@@ -34,7 +34,8 @@ struct TurnServer<'a> {
 
 impl Uploader {
     /// Serves a stream of requests for turns. When it ends, its unused turns go to other peers.
-    /// `peer_piece_count` is the number of the task's pieces that the peer claims to have.
+    /// `peer_piece_count` is the number of the task's pieces that the peer claims to have. The peer
+    /// with the fewest gets its turn first.
     pub(super) async fn serve_turns(
         &self,
         peer: NodeId,
@@ -69,7 +70,8 @@ impl TurnServer<'_> {
             let asked = node_queue.ask(|reply| {
                 PeerRequest::RequestTurn(self.peer, self.task, peer_piece_count, reply)
             });
-            let turn = match asked.await.unwrap_or(Err(None)) {
+            let refused_as_busy = Err(None);
+            let turn = match asked.await.unwrap_or(refused_as_busy) {
                 Ok(turn) => turn,
                 Err(refusal) => {
                     // The refusal ends the stream, but the peer may still use its earlier turns
@@ -125,10 +127,12 @@ impl TurnServer<'_> {
                 // A waiting peer sends nothing, so any input means that it has left.
                 _ = self.receiver.receive::<TurnFrame>() => return Ok(None),
                 due = &mut turn_due => {
-                    // The node's loop has cancelled the turn.
-                    let Some(suggested) = due else { return Ok(Some(TurnReply::Busy)) };
+                    let Some(suggested_piece) = due else {
+                        // The node's loop has cancelled the turn.
+                        return Ok(Some(TurnReply::Busy));
+                    };
                     // `Added` wraps a field that earlier releases lack.
-                    return Ok(Some(TurnReply::Turn { ticket, suggested: Added(suggested) }));
+                    return Ok(Some(TurnReply::Turn { ticket, suggested: Added(suggested_piece) }));
                 }
                 () = sleep(times::PULSE) => {}
             }

@@ -34,12 +34,13 @@ pub(super) struct AccessCache {
     access_results: GrantCache<AccessQuery, AccessResult>,
     /// When each client was last refused access to a repository or to a whole registry (the
     /// `Scope`). The client's grants from before that time are void. A client is identified by its
-    /// `OutageIdentity`, the name of its credentials in facts, which unlike its token usually stays
-    /// the same from one pull to the next.
+    /// `OutageIdentity`, under which its grants are also recorded for outages. Unlike its token,
+    /// that identity usually stays the same from one pull to the next.
     ///
     /// Removing the client's grants would not do: a check that is still in flight would add one
     /// afterwards, and each removal would scan the cache. Refusals are frequent, because the
-    /// challenge (a 401) that begins each pull is a refusal too.
+    /// challenge (a 401) that begins each pull is a refusal too, of the identity that stands for
+    /// all requests without credentials.
     client_refusals: LruCache<(Scope, OutageIdentity), Instant>,
     /// Each blob's length from the registry's response for that blob. A manifest may list another
     /// length.
@@ -80,18 +81,19 @@ impl AccessCache {
         requested_at: Instant,
         now: Instant,
     ) {
-        // A result that cannot be cached still replaces the previous one, with a placeholder that
-        // expires at once. `MustForward`, which otherwise means that the client's own request must
-        // go to the registry, serves as that placeholder.
+        // A result that is too large, or is neither a grant nor a refusal, still replaces the
+        // previous one, with a placeholder that expires at once. `MustForward`, which otherwise
+        // means that the client's own request must go to the registry, serves as that placeholder.
         let access_result = cacheable(access_result).unwrap_or(AccessResult::MustForward);
         let expires_at = match &access_result {
             AccessResult::Granted { .. } => requested_at + GRANT_TTL,
             // The registry objects to this one request, for example with a 400, which says nothing
-            // about the client's access.
+            // about the client's access. So the previous result stays.
             _ if access_result.refuses_only_this_request() => return,
             // A 404 for a missing blob is a refusal too. If the blob is pushed right afterwards,
             // the grant from a manifest that lists it replaces this refusal.
             AccessResult::Refused(_) => now + REFUSAL_TTL,
+            // Of these, only the placeholder gets here.
             AccessResult::MustForward
             | AccessResult::UnknownLength { .. }
             | AccessResult::Unavailable(_) => now,

@@ -30,7 +30,7 @@ const BLOBS_VARIABLE: &str = "DARTER_CACHE_RUNTIME_BLOBS";
 
 /// Adds the drop-in for the agent's unit to `plan`, except in these cases:
 /// - The agent has no systemd unit.
-/// - `--no-runtime-blobs` is given.
+/// - `--no-runtime-blobs` is given. If the drop-in already exists, that is an error.
 /// - The operator has already set `cache.runtime_blobs`.
 /// - The path of containerd's data directory has characters that are unsafe in a unit file.
 pub(super) fn plan(
@@ -75,6 +75,7 @@ pub(super) fn plan(
                 .unwrap_or(flavour.layout().data_dir)
                 .to_owned()
         }
+        // The other flavours are bundled with a Kubernetes distribution, such as k3s.
         _ => flavour.layout().data_dir.to_owned(),
     };
     // The path goes into a unit file, where systemd may give a special meaning to any character

@@ -13,11 +13,13 @@ use crate::quic::Timing;
 /// peer retries.
 const BACKLOG: u32 = 128;
 
-/// The size of the receive buffer of accepted connections, which only receive requests of up to
-/// [`crate::FRAME_BYTES_MAX`]. Dialled connections, which this agent has opened, use the kernel's
-/// autotuning (up to `net.ipv4.tcp_rmem`), because a fixed size would be capped at
-/// `net.core.rmem_max`, which is too small for a fast network. A large buffer is safe for a dialled
-/// connection, because it receives only data that this agent has requested.
+/// The size of the receive buffer of accepted connections. Only the dialling side opens streams, so
+/// an accepted connection receives only requests, of up to [`crate::FRAME_BYTES_MAX`].
+///
+/// Dialled connections, which this agent has opened, use the kernel's autotuning (up to
+/// `net.ipv4.tcp_rmem`), because a fixed size would be capped at `net.core.rmem_max`, which is too
+/// small for a fast network. A large buffer is safe for a dialled connection, because it receives
+/// only data that this agent has requested.
 const ACCEPTED_BUFFER_BYTES: usize = 128 * 1024;
 
 /// The number of TCP keep-alive probes that an idle connection sends to an unresponsive host. They
@@ -84,8 +86,8 @@ pub(super) async fn connect(
 pub(super) fn configure_socket(stream: &TcpStream, timing: &Timing) -> io::Result<()> {
     stream.set_nodelay(true)?;
     let timeout_ms = u32::try_from(timing.silence_timeout.as_millis()).unwrap_or(u32::MAX);
-    // This timeout also ends a connection whose keep-alive probes go unanswered, regardless of
-    // `KEEP_ALIVE_PROBES`.
+    // This timeout, and not the count of probes, also decides when the kernel ends a connection
+    // whose keep-alive probes go unanswered. The interval below fits the probes into it.
     rustix::net::sockopt::set_tcp_user_timeout(stream, timeout_ms)?;
     rustix::net::sockopt::set_tcp_keepcnt(stream, KEEP_ALIVE_PROBES)?;
     // The kernel takes this interval in whole seconds, so it must be at least one.
