@@ -19,7 +19,7 @@ use darter_common::metrics::PieceOrigin;
 use darter_tracker::{Bitmap, Geometry, PieceDigest, PieceIndex, PieceProof, TaskId};
 use tokio::sync::watch;
 
-use super::checks::CheckMemo;
+use super::checks::SavedChecks;
 use super::directory::CacheArea;
 use super::error::StoreError;
 use super::guarantees::SignedPieceStatement;
@@ -61,7 +61,7 @@ pub struct Blob {
     pub(crate) changed_piece_count: AtomicU64,
     /// The pieces that were known to match their proofs when the files were last open. Reads need
     /// not hash them again.
-    pub(super) check_memo: Arc<CheckMemo>,
+    pub(super) saved_checks: Arc<SavedChecks>,
     pub(super) context: Arc<StoreContext>,
 }
 
@@ -95,7 +95,7 @@ impl Blob {
             files: Mutex::new(Weak::new()),
             write_lock: Mutex::default(),
             changed_piece_count: AtomicU64::new(0),
-            check_memo: Arc::default(),
+            saved_checks: Arc::default(),
             context: Arc::clone(context),
         }
     }
@@ -304,7 +304,7 @@ impl Blob {
                         self.task,
                         self.geometry,
                         data_and_journal,
-                        &self.check_memo,
+                        &self.saved_checks,
                     );
                     // The blob may begin in the middle of a held file.
                     opened.blob_offset = held_file_offset.unwrap_or(0);

@@ -122,9 +122,9 @@ impl CheckedPieces {
 /// Keeps a blob's checks while its files are closed, so that its pieces are not hashed again for
 /// each successive client.
 #[derive(Debug, Default)]
-pub(super) struct CheckMemo(Mutex<Option<CheckedPieces>>);
+pub(super) struct SavedChecks(Mutex<Option<CheckedPieces>>);
 
-impl CheckMemo {
+impl SavedChecks {
     /// Saves the checks when the files close, unless the data file has only just changed.
     pub(super) fn put(&self, checked: CheckedPieces) {
         // A second change within the same `CLOCK_TICK` would leave the modification time as it is,

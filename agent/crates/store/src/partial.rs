@@ -26,7 +26,7 @@ use rustix::fs::{Advice, FallocateFlags};
 use rustix::io::{Errno, ReadWriteFlags};
 
 use super::buffers::{BufferPool, CHUNK_BYTES};
-use super::checks::{CheckMemo, CheckedPieces};
+use super::checks::{CheckedPieces, SavedChecks};
 use super::closing::{DeletedOpenFileShare, DeletedOpenFileSpace};
 use super::directory::{CacheArea, CacheDirectory, QUARANTINED_JOURNAL_FILE};
 use super::error::StoreError;
@@ -58,7 +58,7 @@ pub(super) struct BlobFiles {
     /// The pieces that were verified recently. A *check* is one such verification (see `checks`).
     checked: Mutex<CheckedPieces>,
     /// Carries `checked` over to the next opening of the files.
-    check_memo: Arc<CheckMemo>,
+    saved_checks: Arc<SavedChecks>,
     /// Whether every read must be verified again. It is set after a failed sync, because the kernel
     /// may then drop bytes that never reached the disk.
     always_verify: AtomicBool,
@@ -72,9 +72,9 @@ impl BlobFiles {
         task: TaskId,
         geometry: Geometry,
         (data, journal): (File, File),
-        check_memo: &Arc<CheckMemo>,
+        saved_checks: &Arc<SavedChecks>,
     ) -> Self {
-        let checked = check_memo.take(&data);
+        let checked = saved_checks.take(&data);
         let checked = checked.unwrap_or_else(|| CheckedPieces::empty(geometry.pieces(), &data));
         Self {
             task,
@@ -86,7 +86,7 @@ impl BlobFiles {
             buffer: OnceLock::new(),
             flush_lock: Mutex::default(),
             checked: Mutex::new(checked),
-            check_memo: Arc::clone(check_memo),
+            saved_checks: Arc::clone(saved_checks),
             always_verify: AtomicBool::new(false),
             replaced: AtomicBool::new(false),
             deleted_file_space: OnceLock::new(),
@@ -535,7 +535,7 @@ impl Drop for BlobFiles {
     fn drop(&mut self) {
         // Buffered pieces count as checked, but are lost now. Their checks must not be kept.
         if !self.always_verify.load(Ordering::Relaxed) && !self.has_unflushed_buffer() {
-            self.check_memo.put(lock(&self.checked).clone());
+            self.saved_checks.put(lock(&self.checked).clone());
         }
     }
 }

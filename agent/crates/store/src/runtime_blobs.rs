@@ -390,7 +390,9 @@ impl Store {
         };
         // The check of the runtime's file may read all of it, so it runs without the disk lock.
         let checked = files.map_err(read_error).and_then(|data_and_journal| {
-            let files = BlobFiles::new(task, geometry, data_and_journal, &blob.check_memo);
+            // `saved_checks` lists the pieces that were verified recently. They count only for the
+            // file in which they were verified, so none counts for the runtime's file.
+            let files = BlobFiles::new(task, geometry, data_and_journal, &blob.saved_checks);
             // The runtime verifies a blob when it stores it. So a file that it has written since
             // this `Blob` was created has just been verified. An older file may have been damaged
             // since its verification, and would then fail every client of this blob.

@@ -69,8 +69,9 @@ pub(super) struct RangeReader {
     opened_at: Instant,
     /// The bytes of `read` that have been returned. This is the reader's position.
     delivered_bytes: u64,
-    /// The CRC of the returned bytes, if they are the start of a whole blob that is not verified
-    /// yet. A new supplier compares it with the start of its own copy (see `remainder`).
+    /// The CRC of the bytes that the suppliers have delivered, if they are the start of a whole
+    /// blob that is not verified yet. A new supplier compares it with the start of its own copy
+    /// (see `remainder`).
     checksum: Option<crc32fast::Hasher>,
     supplier: Supplier,
     /// The supplier's bytes from the position on.

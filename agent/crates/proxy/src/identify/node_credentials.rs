@@ -168,9 +168,9 @@ pub(super) fn may_act_as_node(
     came_through_gateway: bool,
     client_request: &ClientRequest,
 ) -> bool {
-    // A *trusted client* may reach any host through the agent. A client on loopback may be
-    // untrusted, but is still on the node. A preheat is trusted, but has no connection. A
-    // *confirmation* is the agent's own request for an image that containerd already has.
+    // No client on another machine is ever *trusted*. The agent's own preheats are, and they have
+    // no connection whose address could be on loopback. A *confirmation* is the agent's own request
+    // for an image that containerd already has.
     let is_on_node =
         inbound.is_loopback_client || inbound.is_trusted_client || inbound.is_image_confirmation;
     let is_endpoint_hub_or_s3 =
