@@ -44,9 +44,9 @@ pub struct DownloadSlots<W> {
     arrivals: VecDeque<(Instant, u32)>,
     /// The waiting pulls in FIFO order, each with the bytes of its largest piece.
     waiting: VecDeque<(W, u32)>,
-    /// The free slots that have not been promised to a waiting pull. `poll_next_waiting_pull`
-    /// *promises* a slot to each pull that it returns, but the pull must still take the slot with
-    /// `try_take`.
+    /// The slots that have been released or added, and not yet promised to a waiting pull.
+    /// `poll_next_waiting_pull` *promises* a slot to each pull that it returns, but the pull must
+    /// still take the slot with `try_take`.
     unpromised_slots: usize,
     /// The bytes of the slots that [`Self::poll_next_waiting_pull`] has promised since it last
     /// returned `None`.

@@ -143,7 +143,7 @@ impl PullSummary {
             Wait::Upstream => upstream.clone(),
             Wait::UpstreamRetry => format!("retries after errors of {upstream}"),
             Wait::Peers => "peers".to_owned(),
-            Wait::OtherDownloads => "other nodes to download it".to_owned(),
+            Wait::DownloadByPeers => "other nodes to download it".to_owned(),
             Wait::Home => "the node that coordinates the download".to_owned(),
             Wait::Limit => "the configured bandwidth limit".to_owned(),
             Wait::Storing => "its own disk and CPU".to_owned(),

@@ -178,7 +178,7 @@ pub(super) fn redacted_host_url(url: &str) -> String {
 
 /// Returns the host that the agent replaces in `_default/hosts.toml`, which containerd reads for
 /// registries without a directory of their own. That host is whichever registry an image names.
-pub(super) fn host_for_default_directory(document: &DocumentMut) -> UpstreamHost {
+pub(super) fn default_upstream_host(document: &DocumentMut) -> UpstreamHost {
     UpstreamHost {
         capabilities: vec!["pull", "resolve"],
         headers: headers(document.as_table()),

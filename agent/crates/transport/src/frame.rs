@@ -224,8 +224,9 @@ impl FrameSender {
     /// Sends `message` as one frame. Returns once the transport has accepted it, which may wait for
     /// the peer to read.
     ///
-    /// If the call is cancelled, the rest of the frame is sent before the next message. If there is
-    /// no next message, the peer sees a truncated stream.
+    /// If the call is cancelled after its frame has begun, the rest is sent before the next
+    /// message. Without a next message, the peer sees a truncated stream. If it is cancelled
+    /// earlier, the message is not sent.
     ///
     /// # Errors
     /// [`NetError::FrameTooLong`] or [`NetError::Malformed`] (postcard cannot encode the value),

@@ -264,7 +264,7 @@ impl Transport {
     /// that it has dialled to the peer, or if TCP to the peer has recently failed.
     pub fn preconnect_bulk(&self, peer: Peer) {
         let needs_tcp_dial = selection::wants_tcp(self.shared.mode, TrafficClass::Bulk)
-            && !self.shared.live_connections.is_reachable_over_tcp(peer.id);
+            && !self.shared.live_connections.has_dialled_over_tcp(peer.id);
         if let Some(open_tx) = self.shared.tcp_open_tx.as_ref()
             && needs_tcp_dial
         {
@@ -373,12 +373,13 @@ impl Transport {
     pub async fn close(&self) {
         self.shared.closing.cancel();
         let mut pools = self.shared.pools.lock().await;
-        for pool in pools.iter_mut() {
+        while let Some(pool) = pools.last_mut() {
             // An error means that the pool panicked. The panic hook has already printed that, and
             // nothing is left to close.
             let _ = pool.await;
+            // If this call is cancelled, a later one must not poll the finished task again.
+            pools.pop();
         }
-        pools.clear();
     }
 }
 

@@ -36,7 +36,7 @@ struct TcpLiveness {
     read_count: Arc<AtomicU64>,
     /// Whether this agent has connected to the peer. A connection that the peer has opened does not
     /// count.
-    reachable: bool,
+    has_dialled: bool,
 }
 
 impl LiveConnections {
@@ -90,15 +90,17 @@ impl LiveConnections {
         lock(&self.tcp).entry(peer).or_default().read_count.clone()
     }
 
-    /// Records that `peer` is reachable over TCP.
-    pub(super) fn mark_reachable_over_tcp(&self, peer: NodeId) {
-        lock(&self.tcp).entry(peer).or_default().reachable = true;
+    /// Records that a TCP dial to `peer` has succeeded.
+    pub(super) fn record_tcp_dial(&self, peer: NodeId) {
+        lock(&self.tcp).entry(peer).or_default().has_dialled = true;
     }
 
     /// Returns whether a TCP dial to `peer` has succeeded. That is forgotten once no TCP connection
     /// with the peer is left.
-    pub(super) fn is_reachable_over_tcp(&self, peer: NodeId) -> bool {
-        lock(&self.tcp).get(&peer).is_some_and(|tcp| tcp.reachable)
+    pub(super) fn has_dialled_over_tcp(&self, peer: NodeId) -> bool {
+        lock(&self.tcp)
+            .get(&peer)
+            .is_some_and(|tcp| tcp.has_dialled)
     }
 
     pub(super) fn remove_tcp(&self, peer: NodeId) {

@@ -144,7 +144,7 @@ fn speed_advice(report: &WhyReport<'_>) -> Option<String> {
         // The output already says why the upstream was used, and the remedy is to remove that
         // cause.
         Wait::Upstream if slowest.upstream_reason.is_some() => return None,
-        Wait::Upstream | Wait::OtherDownloads => {
+        Wait::Upstream | Wait::DownloadByPeers => {
             format!("run `darter preheat` first, so that a rollout does not wait for {upstream}")
         }
         Wait::UpstreamRetry => format!("the agent's log on {node} has the errors of {upstream}"),

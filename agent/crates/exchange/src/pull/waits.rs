@@ -20,7 +20,8 @@ pub enum Wait {
     /// A peer has the piece, and has not sent it yet.
     Peers,
     /// Other members are downloading the blob too, and none of them has the piece yet.
-    OtherDownloads,
+    #[serde(rename = "other_downloads")]
+    DownloadByPeers,
     /// The home has not yet said which members have the blob.
     Home,
     /// A bandwidth limit, from the configuration's section `limits`, delays the download.

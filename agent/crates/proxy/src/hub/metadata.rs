@@ -9,8 +9,8 @@ use http::{HeaderMap, HeaderName, HeaderValue, Uri};
 
 use super::file_url::url_at_named_commit;
 
-/// These two headers have the file's SHA-256 and its length. The hub sends them when it redirects
-/// to the server that stores the file's bytes.
+/// These two headers have the file's hash and its length. A hash of 64 hex digits is the file's
+/// SHA-256. The hub sends them when it redirects to the server that stores the file's bytes.
 const LINKED_ETAG_HEADER: HeaderName = HeaderName::from_static("x-linked-etag");
 const LINKED_SIZE_HEADER: HeaderName = HeaderName::from_static("x-linked-size");
 

@@ -106,7 +106,7 @@ pub(super) fn plan(
         }
     }
     let entry = agent_entry(
-        &upstream::host_for_default_directory(&default_settings.document),
+        &upstream::default_upstream_host(&default_settings.document),
         setup.tls_cert(),
     );
     insert_agent_entry_first(

@@ -140,7 +140,7 @@ pub(crate) struct TcpPool {
     /// Reports the handshakes in which one side has rejected the other.
     refusals: RefusalLog,
     incoming_streams: mpsc::Sender<IncomingStream>,
-    /// Knows which peers are reachable over TCP, and counts the reads on each peer's connections,
+    /// Knows which peers have answered a TCP dial, and counts the reads on each peer's connections,
     /// as signs that the peer is alive.
     live_connections: Arc<LiveConnections>,
     closing: CancellationToken,
@@ -268,7 +268,7 @@ impl TcpPool {
         let is_slow = |(other, since): &(Peer, Instant)| {
             other.id == peer.id && now.duration_since(*since) >= TCP_DIAL_WAIT
         };
-        if self.dials.keys().any(is_slow) && !self.live_connections.is_reachable_over_tcp(peer.id) {
+        if self.dials.keys().any(is_slow) && !self.live_connections.has_dialled_over_tcp(peer.id) {
             let _ = reply.send(Err(TcpOpenError::StillDialling));
             return;
         }
@@ -337,7 +337,7 @@ impl TcpPool {
         // TCP is not tried with the peer for a while, unless the dial has only met a limit, or
         // another dial to it has succeeded.
         if !matches!(failure, TcpOpenError::LimitReached)
-            && !self.live_connections.is_reachable_over_tcp(peer.id)
+            && !self.live_connections.has_dialled_over_tcp(peer.id)
         {
             self.failed_peers.insert(peer.id, ());
         }
@@ -393,7 +393,7 @@ impl TcpPool {
 
     /// Hands a connection to a waiting caller, or keeps it as idle.
     fn assign_or_store_idle(&mut self, peer: NodeId, conn: Conn) {
-        self.live_connections.mark_reachable_over_tcp(peer);
+        self.live_connections.record_tcp_dial(peer);
         let entry = self.peers.entry(peer).or_default();
         while let Some(reply) = entry.waiting.pop_front() {
             if !reply.is_closed() {
@@ -541,7 +541,7 @@ impl TcpPool {
     }
 
     /// Removes a peer's entry if it has no connection, dial or waiting caller. `live_connections`
-    /// then forgets that the peer is reachable over TCP, and drops its count of reads.
+    /// then forgets that the peer has answered a dial, and drops its count of reads.
     fn remove_if_empty(&mut self, peer: NodeId) {
         let has_waiting_callers = self
             .peers

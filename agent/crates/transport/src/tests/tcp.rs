@@ -347,7 +347,7 @@ async fn stalled_stream_moves_later_streams_to_quic() {
     );
     a.preconnect_bulk(peer);
     until("the connection is there", || {
-        a.shared.live_connections.is_reachable_over_tcp(peer.id)
+        a.shared.live_connections.has_dialled_over_tcp(peer.id)
     })
     .await;
     let mut stream = timeout(DEADLINE, a.open_for_piece(peer))
@@ -382,7 +382,7 @@ async fn expect_bulk_dials_one_connection_ahead() {
         a.preconnect_bulk(peer);
     }
     until("the connection is there", || {
-        a.shared.live_connections.is_reachable_over_tcp(peer.id)
+        a.shared.live_connections.has_dialled_over_tcp(peer.id)
     })
     .await;
     let stream = timeout(DEADLINE, a.open_for_piece(peer))

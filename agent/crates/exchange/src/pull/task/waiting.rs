@@ -64,7 +64,7 @@ impl PullIo {
             Wait::Upstream
         } else if has_neighbours {
             // The other downloads are those of the neighbours. None of them has the piece yet.
-            Wait::OtherDownloads
+            Wait::DownloadByPeers
         } else {
             // The home has replied. Usually this node is still connecting to the holders that the
             // home has named.
