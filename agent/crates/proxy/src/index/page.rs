@@ -63,9 +63,9 @@ pub(super) struct IndexPage {
     /// Whether an HTML comment is still open after the last tag. A `<base>` inside a comment has no
     /// effect.
     is_in_comment: bool,
-    /// Whether the page may contain text that an uploader has written, such as a project's
-    /// description. Links in such a page add no server to [`LinkedHosts`], apart from the index's
-    /// own.
+    /// Whether the part of the page read so far may contain text that an uploader has written, such
+    /// as a project's description. From there on, links add no server to [`LinkedHosts`], apart
+    /// from the index's own.
     pub(super) has_user_text: bool,
 }
 
@@ -122,9 +122,10 @@ impl IndexPage {
             || url.scheme() != scheme_for_package_server(&self.index, server)
             || server.parse::<HostPort>().is_err()
         {
-            // The client follows this link directly, so a relative link must become absolute.
-            let is_relative = Url::parse(link).is_err();
-            return is_relative.then(|| url.to_string());
+            // The client follows this link directly, so a relative link must become absolute. A
+            // link with a scheme can be relative too: on a page that the client has read over HTTP,
+            // `http:/hf/a` is a path on the same server.
+            return (link != url.as_str()).then(|| url.to_string());
         }
         // Only a link to a package adds its server to `LinkedHosts`. Any other link may lead to a
         // help page, or be part of a sign-in page.
@@ -192,9 +193,7 @@ impl IndexPage {
                 .any(|element| name.eq_ignore_ascii_case(element))
         });
         let (link_range, link) = html::find_href(tag)?;
-        let is_base_element = tag
-            .get(..5)
-            .is_some_and(|start| start.eq_ignore_ascii_case("<base"));
+        let is_base_element = name.is_some_and(|name| name.eq_ignore_ascii_case("base"));
         if is_base_element {
             if !is_comment && let Ok(base) = self.base.join(&link) {
                 self.base = base;
@@ -308,6 +307,7 @@ mod tests {
             (None, "https://user@other/p/a-1.whl", None),
             (None, "//other/a-1.whl", Some("http://other/a-1.whl")),
             (Some("http://idx:8080/p/"), "a-1.whl", rewritten),
+            (Some("https://f/a/"), "http:/hf/a", Some("http://hf/a")),
             (
                 Some("http://other/pip/simple/a/"),
                 "a-1.whl",
