@@ -5,8 +5,8 @@
 //!
 //! ```text
 //! loop {
-//!     event -> node.handle_*(.., view, now);
-//!     while let Some(output) = node.poll_output(view) { carry out }
+//!     event -> node.handle_*(.., node_view, now);
+//!     while let Some(output) = node.poll_output(node_view) { carry out }
 //!     sleep until node.next_deadline()
 //! }
 //! ```
@@ -148,14 +148,14 @@ impl Node {
     }
 
     /// Returns the next output.
-    pub fn poll_output(&mut self, view: &dyn NodeView) -> Option<NodeOutput> {
+    pub fn poll_output(&mut self, node_view: &dyn NodeView) -> Option<NodeOutput> {
         let output = self.outputs.pop_front()?;
         if let NodeOutput::Send {
             message: NodeMessage::Call(number, _) | NodeMessage::OfferSession(number, _),
             ..
         } = output
         {
-            self.record_sent(number, view);
+            self.record_sent(number, node_view);
         }
         Some(output)
     }
@@ -169,9 +169,9 @@ impl Node {
     }
 
     /// Runs the timers that are due.
-    pub fn handle_timeout(&mut self, view: &dyn NodeView, now: Instant) {
+    pub fn handle_timeout(&mut self, node_view: &dyn NodeView, now: Instant) {
         if self.next_pulse <= now {
-            self.pulse(view, now);
+            self.pulse(node_view, now);
         }
         for index in 0..self.pulls.len() {
             if self.pulls[index].wake_at <= now {
@@ -181,8 +181,8 @@ impl Node {
     }
 
     /// Handles a change in the set of members.
-    pub fn handle_membership_change(&mut self, view: &dyn NodeView, now: Instant) {
-        self.home().set_cluster_size(view.member_count());
+    pub fn handle_membership_change(&mut self, node_view: &dyn NodeView, now: Instant) {
+        self.home().set_cluster_size(node_view.member_count());
         self.home.searches.handle_membership_change(now);
         let has_several_zones = self.home().has_several_zones();
         for active in &mut self.pulls {
@@ -194,17 +194,17 @@ impl Node {
             active.homes_stale_since.get_or_insert(now);
         }
         // This ranks the homes again for a limited number of pulls. Later pulses do the rest.
-        self.refresh_homes(view, now);
+        self.refresh_homes(node_view, now);
     }
 
     /// Runs the periodic checks, and schedules the next pulse.
-    fn pulse(&mut self, view: &dyn NodeView, now: Instant) {
-        self.refresh_homes(view, now);
+    fn pulse(&mut self, node_view: &dyn NodeView, now: Instant) {
+        self.refresh_homes(node_view, now);
         self.pulse_upstreams(now);
-        self.pulse_pulls(view, now);
-        self.expire_requests(view, now);
-        self.expire_turns(view, now);
-        let home_has_work = self.pulse_home(view, now);
+        self.pulse_pulls(node_view, now);
+        self.expire_requests(node_view, now);
+        self.expire_turns(node_view, now);
+        let home_has_work = self.pulse_home(node_view, now);
         let has_new_work = std::mem::take(&mut self.has_new_work);
         let is_idle = !has_new_work
             && !home_has_work

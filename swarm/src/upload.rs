@@ -160,7 +160,8 @@ impl Uploads {
         {
             return None;
         }
-        // A peer holds at least the pieces that this node has served it, whatever it claims.
+        // A peer is taken to hold at least the pieces that this node has served it, whatever it
+        // claims.
         let peer_piece_count = peer_piece_count.max(
             self.served_pieces
                 .get(&(task, peer))

@@ -109,8 +109,9 @@ pub(super) async fn remove(context: &HoldContext, name: &str) -> bool {
             .await;
             upkeep::sweep_old_revisions(context).await;
             if record.is_some() {
-                // `sweep_old_revisions` deletes only from held folders. This sweep evicts any idle
-                // blobs from the cache, and further ones if the cache exceeds its limits.
+                // `sweep_old_revisions` deletes only from held folders. This sweep evicts the blobs
+                // that have been unused for longer than the cache allows, and further ones if the
+                // cache exceeds its limits.
                 let cache = &context.preheats.store;
                 cache.sweep().await;
                 tracing::info!(entry = name, "an entry was removed");

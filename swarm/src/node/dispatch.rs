@@ -21,7 +21,7 @@ impl Node {
         from: NodeId,
         task: TaskId,
         message: NodeMessage,
-        view: &dyn NodeView,
+        node_view: &dyn NodeView,
         now: Instant,
     ) {
         // An `UploadTurn` exists from the moment at which a peer requests it. This returns whether
@@ -37,7 +37,7 @@ impl Node {
         match message {
             NodeMessage::Call(request_number, call) => {
                 // A call that has to wait for a search gets its reply later.
-                if let Some(reply) = self.handle_call(from, request_number, *call, view, now) {
+                if let Some(reply) = self.handle_call(from, request_number, *call, node_view, now) {
                     self.send(
                         from,
                         task,
@@ -49,7 +49,7 @@ impl Node {
                 self.handle_reply(request_number, *reply, now);
             }
             NodeMessage::OfferSession(request_number, their_offer) => {
-                let answer = self.handle_session_offer(from, *their_offer, view, now);
+                let answer = self.handle_session_offer(from, *their_offer, node_view, now);
                 self.send(
                     from,
                     task,
@@ -83,7 +83,7 @@ impl Node {
             // The fewer pieces the requester has, the higher its priority.
             NodeMessage::RequestTurn(requester_piece_count) => {
                 if let Err(refusal) =
-                    self.handle_turn_request(from, task, requester_piece_count, view, now)
+                    self.handle_turn_request(from, task, requester_piece_count, node_view, now)
                 {
                     self.send(from, task, NodeMessage::NoTurn(refusal));
                 }
@@ -94,24 +94,28 @@ impl Node {
                 self.handle_turn(from, &task, ticket, suggested_piece, now);
             }
             NodeMessage::NoTurn(refusal) => {
-                self.handle_turn_request_failed(from, &task, refusal, view, now)
+                self.handle_turn_request_failed(from, &task, refusal, node_view, now)
             }
             NodeMessage::WithdrawTurnRequest => {
-                self.end_turns(|turn| is_matching_turn(turn, None), view, now);
+                self.end_turns(|turn| is_matching_turn(turn, None), node_view, now);
             }
-            NodeMessage::PassUpTurn(ticket) => self.handle_turn_passed_up(ticket, view, now),
+            NodeMessage::PassUpTurn(ticket) => self.handle_turn_passed_up(ticket, node_view, now),
             NodeMessage::TakeTurn(ticket, pieces) => {
                 if let Err(refusal) =
-                    self.handle_piece_request(from, task, ticket, pieces, view, now)
+                    self.handle_piece_request(from, task, ticket, pieces, node_view, now)
                 {
                     self.send(from, task, NodeMessage::NoPiece(pieces.first, refusal));
                 }
             }
             NodeMessage::CancelBatch(first_piece) => {
-                self.end_turns(|turn| is_matching_turn(turn, Some(first_piece)), view, now);
+                self.end_turns(
+                    |turn| is_matching_turn(turn, Some(first_piece)),
+                    node_view,
+                    now,
+                );
             }
             NodeMessage::NoPiece(first_piece, refusal) => {
-                self.handle_batch_failed(from, &task, first_piece, refusal, view, now);
+                self.handle_batch_failed(from, &task, first_piece, refusal, node_view, now);
             }
         }
     }

@@ -25,12 +25,12 @@ impl Node {
         &mut self,
         from: NodeId,
         peer_offer: Offer,
-        view: &dyn NodeView,
+        node_view: &dyn NodeView,
         now: Instant,
     ) -> SessionAnswer {
         let task = peer_offer.task;
         let Some(pull_index) = self.pull_index(&task) else {
-            let stored = view.stored(&task);
+            let stored = node_view.stored(&task);
             // Without a pull, this node will get no further pieces, so its `Offer` lists all that
             // it will ever announce on this session.
             return SessionAnswer::StoredPiecesOnly(Offer {
@@ -176,11 +176,11 @@ impl Node {
         from: NodeId,
         task: &TaskId,
         peer_fault: PeerRefusal,
-        view: &dyn NodeView,
+        node_view: &dyn NodeView,
         now: Instant,
     ) {
         if peer_fault == Some(ErrorKind::Unreachable) {
-            self.record_member_unreachable(from, view, now);
+            self.record_member_unreachable(from, node_view, now);
         }
         self.with_downloader(task, now, |downloader| {
             downloader.handle_turn_failed(from, peer_fault, now)
@@ -261,11 +261,11 @@ impl Node {
         task: &TaskId,
         piece: PieceIndex,
         peer_fault: PeerRefusal,
-        view: &dyn NodeView,
+        node_view: &dyn NodeView,
         now: Instant,
     ) {
         if peer_fault == Some(ErrorKind::Unreachable) {
-            self.record_member_unreachable(from, view, now);
+            self.record_member_unreachable(from, node_view, now);
         }
         let Some(pull_index) = self.pull_index(task) else {
             return;
@@ -279,11 +279,11 @@ impl Node {
 
     /// Handles the loss of the connection to `peer`, which ends the sessions with it and the turns
     /// that it has requested from this node.
-    pub fn handle_disconnected(&mut self, peer: NodeId, view: &dyn NodeView, now: Instant) {
+    pub fn handle_disconnected(&mut self, peer: NodeId, node_view: &dyn NodeView, now: Instant) {
         for pull_index in 0..self.pulls.len() {
             self.with_pull(pull_index, now, |pull| pull.handle_disconnected(peer, now));
         }
-        self.end_turns(|turn| turn.to == peer, view, now);
+        self.end_turns(|turn| turn.to == peer, node_view, now);
     }
 
     /// Releases the download slot of the batch from `peer` that starts at `piece`.

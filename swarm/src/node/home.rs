@@ -49,7 +49,7 @@ impl Node {
         from: NodeId,
         number: RequestNumber,
         call: Call,
-        view: &dyn NodeView,
+        node_view: &dyn NodeView,
         now: Instant,
     ) -> Option<Reply> {
         self.resume_frequent_pulses(now);
@@ -58,13 +58,13 @@ impl Node {
         if let Call::ServiceDown(request) = &call {
             self.answer_delayed(
                 |call| (call.from, call.task) == (from, request.task),
-                view,
+                node_view,
                 now,
             );
         }
         // A PullPiece wants pieces, and so does the Register of a member that lacks some.
         if let Some((task, geometry)) = self.home.task_wanted_by_caller(&call) {
-            self.search_if_needed(from, task, geometry, view, now);
+            self.search_if_needed(from, task, geometry, node_view, now);
             // `runs` are the runs that the member is already fetching from the upstream. Delaying
             // its lease would only interrupt that download, so leases stop waiting for the search's
             // result. The search above is still needed: the member may be fetching without a
@@ -85,7 +85,7 @@ impl Node {
                 return None;
             }
         }
-        Some(self.answer_call(from, call, view, now))
+        Some(self.answer_call(from, call, node_view, now))
     }
 
     /// Handles the progress of a [`NodeOutput::Search`].
@@ -93,15 +93,15 @@ impl Node {
         &mut self,
         task: TaskId,
         progress: SearchProgress,
-        view: &dyn NodeView,
+        node_view: &dyn NodeView,
         now: Instant,
     ) {
         let holder = self.home.searches.apply(task, progress, now);
-        if let Some(holder) = holder.filter(|holder| view.is_member(holder.member)) {
+        if let Some(holder) = holder.filter(|holder| node_view.is_member(holder.member)) {
             self.home().learn_holder(task, &holder, now);
         }
         if !self.home.searches.must_leases_wait(&task, now) {
-            self.answer_delayed(|call| call.task == task, view, now);
+            self.answer_delayed(|call| call.task == task, node_view, now);
         }
     }
 
@@ -124,7 +124,7 @@ impl Node {
         from: NodeId,
         task: TaskId,
         geometry: Geometry,
-        view: &dyn NodeView,
+        node_view: &dyn NodeView,
         now: Instant,
     ) {
         let HomeRole { home, searches, .. } = &mut self.home;
@@ -132,7 +132,7 @@ impl Node {
             home.swarm(&task)
                 .is_some_and(|swarm| swarm.can_supply_all_pieces_to(from, now))
         };
-        if view.member_count() < 2 || !searches.may_begin(&task, now) || can_members_supply() {
+        if node_view.member_count() < 2 || !searches.may_begin(&task, now) || can_members_supply() {
             return;
         }
         searches.begin(task, geometry, now);
@@ -146,11 +146,11 @@ impl Node {
         &mut self,
         from: NodeId,
         mut call: Call,
-        view: &dyn NodeView,
+        node_view: &dyn NodeView,
         now: Instant,
     ) -> Reply {
         if let Call::Register(request) = &call {
-            self.add_self_as_holder(request.task, view, now);
+            self.add_self_as_holder(request.task, node_view, now);
         }
         let HomeRole { home, searches, .. } = &mut self.home;
         // This is set for a PullPiece that gets no lease because of a search.
@@ -207,7 +207,7 @@ impl Node {
             Some(NodeOutput::MemberCompleted(task, swarm.geometry()?))
         });
         self.outputs.extend(completed);
-        self.send_updates(view, now);
+        self.send_updates(node_view, now);
         reply
     }
 
@@ -215,7 +215,7 @@ impl Node {
     fn answer_delayed(
         &mut self,
         is_due: impl Fn(&DelayedCall) -> bool,
-        view: &dyn NodeView,
+        node_view: &dyn NodeView,
         now: Instant,
     ) {
         let due: Vec<_> = self
@@ -224,7 +224,7 @@ impl Node {
             .extract_if(.., |call| is_due(call))
             .collect();
         for call in due {
-            let reply = Box::new(self.answer_call(call.from, call.call, view, now));
+            let reply = Box::new(self.answer_call(call.from, call.call, node_view, now));
             self.send(call.from, call.task, NodeMessage::Reply(call.number, reply));
         }
     }
@@ -233,11 +233,15 @@ impl Node {
     /// sent packets. Returns whether the home needs frequent pulses, because it watches a member or
     /// a call is still delayed. A home *watches* the members whose silence would matter, such as
     /// those with a lease.
-    pub(super) fn pulse_home(&mut self, view: &dyn NodeView, now: Instant) -> bool {
+    pub(super) fn pulse_home(&mut self, node_view: &dyn NodeView, now: Instant) -> bool {
         // A call is answered at the first pulse at which it has waited for `times::PULSE`, even if
         // its search still runs. If it waited much longer, its caller would conclude that this home
         // is silent.
-        self.answer_delayed(|call| now >= call.received_at + times::PULSE, view, now);
+        self.answer_delayed(
+            |call| now >= call.received_at + times::PULSE,
+            node_view,
+            now,
+        );
         self.home.searches.expire(now);
         let HomeRole {
             home,
@@ -246,16 +250,16 @@ impl Node {
         } = &mut self.home;
         let watched = home.members_to_watch(now);
         let watches_members = !watched.is_empty();
-        let heard_since_last_pulse =
-            packet_counts.poll_active_members(watched, |node| view.packets_received_from(node));
+        let heard_since_last_pulse = packet_counts
+            .poll_active_members(watched, |node| node_view.packets_received_from(node));
         home.handle_pulse(heard_since_last_pulse, now);
-        self.send_updates(view, now);
+        self.send_updates(node_view, now);
         watches_members || !self.home.calls_awaiting_search.is_empty()
     }
 
     /// Records this node as a holder of `task`, if it has the whole blob and its home state has no
     /// holder yet.
-    fn add_self_as_holder(&mut self, task: TaskId, view: &dyn NodeView, now: Instant) {
+    fn add_self_as_holder(&mut self, task: TaskId, node_view: &dyn NodeView, now: Instant) {
         if self.home().swarm(&task).is_some_and(Swarm::has_holders) {
             return;
         }
@@ -263,7 +267,7 @@ impl Node {
             geometry,
             stored_pieces: have,
             ..
-        }) = view.stored(&task).filter(|blob| blob.is_complete)
+        }) = node_view.stored(&task).filter(|blob| blob.is_complete)
         {
             let member = self.id;
             let holder = Holder {
@@ -276,10 +280,10 @@ impl Node {
     }
 
     /// Sends the home's updates to the members that may also be homes of its tasks.
-    fn send_updates(&mut self, view: &dyn NodeView, now: Instant) {
+    fn send_updates(&mut self, node_view: &dyn NodeView, now: Instant) {
         let this_node = self.id;
         let other_homes_best_first = |task: &TaskId| {
-            let mut homes = view.ranked(task);
+            let mut homes = node_view.ranked(task);
             homes.retain(|node| *node != this_node);
             homes
         };
@@ -292,7 +296,9 @@ impl Node {
         let requests = self.requests.values();
         let in_flight = requests.filter(|request| matches!(request.kind, RequestKind::HomeUpdate));
         let sendable_count = UPDATES_IN_FLIGHT_MAX.saturating_sub(in_flight.count());
-        let updates = updates.into_iter().filter(|(to, _)| view.is_member(*to));
+        let updates = updates
+            .into_iter()
+            .filter(|(to, _)| node_view.is_member(*to));
         for (to, update) in updates.take(sendable_count) {
             self.call(
                 to,

@@ -132,7 +132,7 @@ impl Node {
     }
 
     /// Starts a pull, unless the task has one.
-    pub fn start_pull(&mut self, start: PullStart, view: &dyn NodeView, now: Instant) {
+    pub fn start_pull(&mut self, start: PullStart, node_view: &dyn NodeView, now: Instant) {
         if self.pull_index(&start.task).is_some() {
             return;
         }
@@ -142,7 +142,8 @@ impl Node {
         let homes = if start.avoids_peers {
             Vec::new()
         } else {
-            self.reachability.homes(self.id, &start.task, view, now)
+            self.reachability
+                .homes(self.id, &start.task, node_view, now)
         };
         let mut downloader = Downloader::new(
             start.task,
@@ -210,7 +211,7 @@ impl Node {
         &mut self,
         task: &TaskId,
         ending: PullEnding,
-        view: &dyn NodeView,
+        node_view: &dyn NodeView,
         now: Instant,
     ) {
         let Some(index) = self.pull_index(task) else {
@@ -229,7 +230,7 @@ impl Node {
         match (ending, ended.pull.downloader.home()) {
             // A pull with a private home has already left the task's real home.
             _ if ended.private_home.is_some() => {}
-            (PullEnding::Complete, _) => self.report_whole(&mut ended.pull, view, now),
+            (PullEnding::Complete, _) => self.report_whole(&mut ended.pull, node_view, now),
             (PullEnding::Incomplete, Some(home)) => {
                 // `ServiceDown` removes this node from the home's members of this one task.
                 let call = Call::ServiceDown(ServiceDownRequest { task: *task });
@@ -246,7 +247,7 @@ impl Node {
     }
 
     /// Tells neighbours, the home and the cluster that this node has the whole blob.
-    fn report_whole(&mut self, pull: &mut Pull, view: &dyn NodeView, now: Instant) {
+    fn report_whole(&mut self, pull: &mut Pull, node_view: &dyn NodeView, now: Instant) {
         let task = pull.downloader.id();
         let geometry = pull.downloader.geometry();
         // All pieces are reported, because the digest may match before the downloader has been told
@@ -282,7 +283,7 @@ impl Node {
             let request = RegisterRequest::new(task, Some(geometry), Some(have));
             let homes = self
                 .reachability
-                .responsive_homes(self.id, &task, view, now);
+                .responsive_homes(self.id, &task, node_view, now);
             (homes[0], Call::Register(request))
         };
         self.call(home, task, RequestKind::UnawaitedCall, call, now);
@@ -293,7 +294,7 @@ impl Node {
     /// Runs at each pulse, the node's periodic tick. Tells each pull which of the members that owe
     /// it a response have sent a packet, which peers have delivered pieces to the node's other
     /// pulls, and whether an isolation has begun or ended.
-    pub(super) fn pulse_pulls(&mut self, view: &dyn NodeView, now: Instant) {
+    pub(super) fn pulse_pulls(&mut self, node_view: &dyn NodeView, now: Instant) {
         let is_isolated = self.reachability.isolation.is_isolated(now);
         let deliveries = std::mem::take(&mut self.senders_since_pulse);
         for index in 0..self.pulls.len() {
@@ -308,7 +309,7 @@ impl Node {
             // is the pull's home. It always counts as alive, however long its calls are queued.
             let select_alive = |awaited: Vec<NodeId>| {
                 let this_node = awaited.contains(&self.id).then_some(self.id);
-                let packets_from = |node| view.packets_received_from(node);
+                let packets_from = |node| node_view.packets_received_from(node);
                 let alive_peers = packet_counts.poll_active_members(awaited, packets_from);
                 alive_peers.into_iter().chain(this_node)
             };
@@ -326,7 +327,7 @@ impl Node {
                     let task = active.pull.downloader.id();
                     self.count_isolation_fallback(task);
                 }
-                self.update_homes(index, view, now);
+                self.update_homes(index, node_view, now);
             }
             self.with_pull(index, now, |pull| pull.downloader.handle_timeout(now));
         }
@@ -341,17 +342,17 @@ impl Node {
     }
 
     /// Recomputes the lists of homes that have been out of date for longest.
-    pub(super) fn refresh_homes(&mut self, view: &dyn NodeView, now: Instant) {
+    pub(super) fn refresh_homes(&mut self, node_view: &dyn NodeView, now: Instant) {
         let pulls = self.pulls.iter().enumerate();
         let by_age: BTreeSet<(Instant, usize)> = pulls
             .filter_map(|(index, active)| Some((active.homes_stale_since?, index)))
             .collect();
         for (_, index) in by_age.into_iter().take(RANKINGS_MAX) {
-            self.update_homes(index, view, now);
+            self.update_homes(index, node_view, now);
         }
     }
 
-    fn update_homes(&mut self, index: usize, view: &dyn NodeView, now: Instant) {
+    fn update_homes(&mut self, index: usize, node_view: &dyn NodeView, now: Instant) {
         self.pulls[index].homes_stale_since = None;
         let task = self.pulls[index].pull.downloader.id();
         let is_isolated = self.pulls[index].is_isolated;
@@ -359,10 +360,10 @@ impl Node {
             Vec::new()
         } else {
             self.reachability
-                .responsive_homes(self.id, &task, view, now)
+                .responsive_homes(self.id, &task, node_view, now)
         };
         // Whether the pull may stay with the home at which it has registered.
-        let may_stay = |home| !is_isolated && view.is_member(home);
+        let may_stay = |home| !is_isolated && node_view.is_member(home);
         self.with_pull(index, now, |pull| {
             pull.handle_membership_change(homes, may_stay, now)
         });

@@ -26,13 +26,13 @@ impl Reachability {
         &self,
         me: NodeId,
         task: &TaskId,
-        view: &dyn NodeView,
+        node_view: &dyn NodeView,
         now: Instant,
     ) -> Vec<NodeId> {
         if self.isolation.is_isolated(now) {
             return Vec::new();
         }
-        self.responsive_homes(me, task, view, now)
+        self.responsive_homes(me, task, node_view, now)
     }
 
     /// Like `homes`, but also returns homes while this node is isolated. The members that have
@@ -41,14 +41,14 @@ impl Reachability {
         &self,
         me: NodeId,
         task: &TaskId,
-        view: &dyn NodeView,
+        node_view: &dyn NodeView,
         now: Instant,
     ) -> Vec<NodeId> {
         // A member that has not answered a call, but has sent a packet since, may be slow rather
         // than dead, and so stays in the list.
-        let packets_received_from = |node: NodeId| view.packets_received_from(node);
+        let packets_received_from = |node: NodeId| node_view.packets_received_from(node);
         let may_be_home =
             |node: &NodeId| !self.silent.is_skipped(*node, packets_received_from, now);
-        rendezvous::homes(me, view.ranked(task).into_iter().filter(may_be_home))
+        rendezvous::homes(me, node_view.ranked(task).into_iter().filter(may_be_home))
     }
 }

@@ -19,19 +19,19 @@ impl Node {
     pub fn track_call_outside_pull(
         &mut self,
         home: NodeId,
-        view: &dyn NodeView,
+        node_view: &dyn NodeView,
         now: Instant,
     ) -> RequestNumber {
         let number = self.open_request(home, RequestKind::CallOutsidePull, now);
-        self.record_sent(number, view);
+        self.record_sent(number, node_view);
         number
     }
 
     /// Records that a request is leaving this node.
-    pub(super) fn record_sent(&mut self, number: RequestNumber, view: &dyn NodeView) {
+    pub(super) fn record_sent(&mut self, number: RequestNumber, node_view: &dyn NodeView) {
         if let Some(request) = self.requests.get_mut(&number) {
             // A higher packet count later shows that the recipient is alive.
-            request.packets_at_send = view.packets_received_from(request.to);
+            request.packets_at_send = node_view.packets_received_from(request.to);
             request.packets_at_last_check = request.packets_at_send;
         }
     }
@@ -55,7 +55,7 @@ impl Node {
         &mut self,
         number: RequestNumber,
         reason: String,
-        view: &dyn NodeView,
+        node_view: &dyn NodeView,
         now: Instant,
     ) {
         let Some(request) = self.requests.remove(&number) else {
@@ -63,8 +63,8 @@ impl Node {
         };
         match request.kind {
             RequestKind::HomeUpdate => {}
-            RequestKind::Session(_) => self.record_member_unreachable(request.to, view, now),
-            _ => self.record_home_failed(request.to, request.packets_at_send, view, now),
+            RequestKind::Session(_) => self.record_member_unreachable(request.to, node_view, now),
+            _ => self.record_home_failed(request.to, request.packets_at_send, node_view, now),
         }
         let failure = Reply::Failed(TrackerError::Unreachable { reason });
         self.deliver_reply(number, request.to, request.kind, failure, now);
@@ -76,14 +76,14 @@ impl Node {
     pub fn handle_abandoned_call(
         &mut self,
         number: RequestNumber,
-        view: &dyn NodeView,
+        node_view: &dyn NodeView,
         now: Instant,
     ) {
         if let Some(request) = self.requests.remove(&number)
             && now >= request.sent_at + times::SILENCE
-            && view.packets_received_from(request.to) == request.packets_at_send
+            && node_view.packets_received_from(request.to) == request.packets_at_send
         {
-            self.record_home_failed(request.to, request.packets_at_send, view, now);
+            self.record_home_failed(request.to, request.packets_at_send, node_view, now);
         }
     }
 
@@ -126,13 +126,13 @@ impl Node {
     /// Fails the requests that have timed out. A call fails if its home sends no packet between two
     /// checks, which are [`times::GONE`] apart. Any request fails at the first check after
     /// [`times::TIMEOUT`].
-    pub(super) fn expire_requests(&mut self, view: &dyn NodeView, now: Instant) {
+    pub(super) fn expire_requests(&mut self, node_view: &dyn NodeView, now: Instant) {
         let mut expired = Vec::new();
         for (number, request) in &mut self.requests {
             if now < request.next_check_at {
                 continue;
             }
-            let packets = view.packets_received_from(request.to);
+            let packets = node_view.packets_received_from(request.to);
             let is_silent = packets == request.packets_at_last_check;
             request.next_check_at = now + times::GONE;
             request.packets_at_last_check = packets;
@@ -141,7 +141,7 @@ impl Node {
             }
         }
         for number in expired {
-            self.handle_unanswered(number, "no answer in time".to_owned(), view, now);
+            self.handle_unanswered(number, "no answer in time".to_owned(), node_view, now);
         }
     }
 
@@ -233,11 +233,11 @@ impl Node {
     pub(super) fn record_member_unreachable(
         &mut self,
         member: NodeId,
-        view: &dyn NodeView,
+        node_view: &dyn NodeView,
         now: Instant,
     ) {
-        if member != self.id && view.is_member(member) && !self.detect_own_stall(now) {
-            let peer_count = view.member_count().saturating_sub(1);
+        if member != self.id && node_view.is_member(member) && !self.detect_own_stall(now) {
+            let peer_count = node_view.member_count().saturating_sub(1);
             self.reachability
                 .isolation
                 .record_failure(member, peer_count, now);
@@ -250,7 +250,7 @@ impl Node {
         &mut self,
         member: NodeId,
         packets_at_send: u64,
-        view: &dyn NodeView,
+        node_view: &dyn NodeView,
         now: Instant,
     ) {
         if member != self.id && !self.detect_own_stall(now) {
@@ -258,12 +258,13 @@ impl Node {
             // since the call, its next packet shows that it was only slow, and ends the skipping
             // early. If packets have arrived and it still has not answered, further ones prove
             // nothing.
-            let unchanged_packet_count =
-                (view.packets_received_from(member) == packets_at_send).then_some(packets_at_send);
+            let unchanged_packet_count = (node_view.packets_received_from(member)
+                == packets_at_send)
+                .then_some(packets_at_send);
             self.reachability
                 .silent
                 .record_silence(member, unchanged_packet_count, now);
-            self.record_member_unreachable(member, view, now);
+            self.record_member_unreachable(member, node_view, now);
         }
     }
 }

@@ -67,8 +67,8 @@ enum TurnPhase {
 
 impl UploadTurn {
     /// Whether no packet has arrived from the peer for [`times::SILENCE`].
-    fn is_silent(&mut self, view: &dyn NodeView, now: Instant) -> bool {
-        let packet_count = view.packets_received_from(self.to);
+    fn is_silent(&mut self, node_view: &dyn NodeView, now: Instant) -> bool {
+        let packet_count = node_view.packets_received_from(self.to);
         if packet_count != self.packet_count {
             self.packet_count = packet_count;
             self.last_seen = now;
@@ -89,12 +89,12 @@ impl Node {
         from: NodeId,
         task: TaskId,
         peer_piece_count: u32,
-        view: &dyn NodeView,
+        node_view: &dyn NodeView,
         now: Instant,
     ) -> Result<TurnTicket, PeerRefusal> {
         let geometry = match self.pull_of(&task) {
             Some(pull) => pull.downloader.geometry(),
-            None => match view.stored(&task) {
+            None => match node_view.stored(&task) {
                 Some(blob) => blob.geometry,
                 None => return Err(Some(ErrorKind::NotFound)),
             },
@@ -119,7 +119,7 @@ impl Node {
             last_seen: now,
         };
         self.turns.insert(ticket, turn);
-        self.run_upload_steps(steps, view, now);
+        self.run_upload_steps(steps, node_view, now);
         Ok(ticket)
     }
 
@@ -137,13 +137,18 @@ impl Node {
 
     /// Handles a turn that its peer passes up or no longer waits for. A turn that has been used for
     /// a piece continues.
-    pub fn handle_turn_passed_up(&mut self, ticket: TurnTicket, view: &dyn NodeView, now: Instant) {
+    pub fn handle_turn_passed_up(
+        &mut self,
+        ticket: TurnTicket,
+        node_view: &dyn NodeView,
+        now: Instant,
+    ) {
         if self
             .turns
             .get(&ticket)
             .is_some_and(|turn| turn.chosen_pieces.is_none())
         {
-            self.end_turn(ticket, view, now);
+            self.end_turn(ticket, node_view, now);
         }
     }
 
@@ -159,11 +164,11 @@ impl Node {
         task: TaskId,
         ticket: TurnTicket,
         pieces: PieceRange,
-        view: &dyn NodeView,
+        node_view: &dyn NodeView,
         now: Instant,
     ) -> Result<(), PeerRefusal> {
         let running_pull = self.pull_index(&task).map(|index| &mut self.pulls[index]);
-        let stored = view.stored(&task);
+        let stored = node_view.stored(&task);
         let has_piece = |piece| {
             running_pull
                 .as_ref()
@@ -181,7 +186,7 @@ impl Node {
             return Err(None);
         };
         if !has_piece(pieces.first) {
-            self.end_turn(ticket, view, now);
+            self.end_turn(ticket, node_view, now);
             return Err(Some(ErrorKind::NotFound));
         }
         let response_time = now.saturating_duration_since(turn.since);
@@ -205,7 +210,7 @@ impl Node {
         let steps = self
             .uploads
             .take_turn(ticket, pieces, piece_bytes, response_time);
-        self.run_upload_steps(steps, view, now);
+        self.run_upload_steps(steps, node_view, now);
         Ok(())
     }
 
@@ -214,7 +219,7 @@ impl Node {
         &mut self,
         ticket: TurnTicket,
         duration: Duration,
-        view: &dyn NodeView,
+        node_view: &dyn NodeView,
         now: Instant,
     ) {
         let Some(turn) = self.turns.remove(&ticket) else {
@@ -237,18 +242,23 @@ impl Node {
                 downloader.handle_uploaded(pieces, now)
             });
         }
-        self.free_slot(ticket, view, now);
+        self.free_slot(ticket, node_view, now);
     }
 
     /// Handles an upload that has failed.
-    pub fn handle_upload_failed(&mut self, ticket: TurnTicket, view: &dyn NodeView, now: Instant) {
-        self.end_turn(ticket, view, now);
+    pub fn handle_upload_failed(
+        &mut self,
+        ticket: TurnTicket,
+        node_view: &dyn NodeView,
+        now: Instant,
+    ) {
+        self.end_turn(ticket, node_view, now);
     }
 
     /// Takes turns and slots away from peers that are silent or late. Otherwise a few dead peers
     /// would keep all slots until their connections time out, and nobody could get the pieces that
     /// only this node has.
-    pub(super) fn expire_turns(&mut self, view: &dyn NodeView, now: Instant) {
+    pub(super) fn expire_turns(&mut self, node_view: &dyn NodeView, now: Instant) {
         let is_lingering = |turn: &&UploadTurn| turn.phase == TurnPhase::Lingering;
         let mut lingering_count = self.turns.values().filter(is_lingering).count();
         let mut turns_to_end = Vec::new();
@@ -259,10 +269,10 @@ impl Node {
             let is_over = match phase {
                 TurnPhase::Queued => false,
                 // Even a peer that is not silent has only `times::GONE` to choose a piece.
-                TurnPhase::Offered => age >= times::GONE || turn.is_silent(view, now),
+                TurnPhase::Offered => age >= times::GONE || turn.is_silent(node_view, now),
                 // The peer may only be slow, so its upload continues. Its slot goes to another
                 // peer.
-                TurnPhase::Serving if age < UPLOAD_TIMEOUT && turn.is_silent(view, now) => {
+                TurnPhase::Serving if age < UPLOAD_TIMEOUT && turn.is_silent(node_view, now) => {
                     turn.phase = TurnPhase::Lingering;
                     slots_to_free.push(*ticket);
                     lingering_count += 1;
@@ -275,10 +285,10 @@ impl Node {
             }
         }
         for ticket in turns_to_end {
-            self.end_turn(ticket, view, now);
+            self.end_turn(ticket, node_view, now);
         }
         for ticket in slots_to_free {
-            self.free_slot(ticket, view, now);
+            self.free_slot(ticket, node_view, now);
         }
     }
 
@@ -286,30 +296,30 @@ impl Node {
     pub(super) fn end_turns(
         &mut self,
         is_match: impl Fn(&UploadTurn) -> bool,
-        view: &dyn NodeView,
+        node_view: &dyn NodeView,
         now: Instant,
     ) {
         let matches = self.turns.iter().filter(|(_, turn)| is_match(turn));
         let tickets: Vec<TurnTicket> = matches.map(|(ticket, _)| *ticket).collect();
         for ticket in tickets {
-            self.end_turn(ticket, view, now);
+            self.end_turn(ticket, node_view, now);
         }
     }
 
-    fn end_turn(&mut self, ticket: TurnTicket, view: &dyn NodeView, now: Instant) {
+    fn end_turn(&mut self, ticket: TurnTicket, node_view: &dyn NodeView, now: Instant) {
         if self.turns.remove(&ticket).is_some() {
             self.outputs.push_back(NodeOutput::StopUpload(ticket));
-            self.free_slot(ticket, view, now);
+            self.free_slot(ticket, node_view, now);
         }
     }
 
-    fn free_slot(&mut self, ticket: TurnTicket, view: &dyn NodeView, now: Instant) {
+    fn free_slot(&mut self, ticket: TurnTicket, node_view: &dyn NodeView, now: Instant) {
         let steps = self.uploads.finish(ticket);
-        self.run_upload_steps(steps, view, now);
+        self.run_upload_steps(steps, node_view, now);
     }
 
     /// Offers the turns and starts the uploads that `self.uploads`, the scheduler, has chosen.
-    fn run_upload_steps(&mut self, steps: Vec<UploadStep>, view: &dyn NodeView, now: Instant) {
+    fn run_upload_steps(&mut self, steps: Vec<UploadStep>, node_view: &dyn NodeView, now: Instant) {
         for step in steps {
             let (UploadStep::GiveTurn(ticket) | UploadStep::Serve(ticket)) = step;
             let Some(turn) = self.turns.get_mut(&ticket) else {
@@ -317,7 +327,7 @@ impl Node {
             };
             let to = turn.to;
             let task = turn.task;
-            turn.packet_count = view.packets_received_from(to);
+            turn.packet_count = node_view.packets_received_from(to);
             turn.last_seen = now;
             if let Some(pieces) = turn.chosen_pieces {
                 turn.phase = TurnPhase::Serving;
@@ -330,20 +340,26 @@ impl Node {
             } else {
                 turn.phase = TurnPhase::Offered;
                 turn.since = now;
-                let suggested = self.suggest_piece(&task, ticket, view);
+                let suggested = self.suggest_piece(&task, ticket, node_view);
                 self.send(to, task, NodeMessage::Turn(ticket, suggested));
-                self.limit_unused_turns(to, task, view, now);
+                self.limit_unused_turns(to, task, node_view, now);
             }
         }
     }
 
     /// Ends a peer's oldest unused turn if it holds more than [`UNUSED_TURNS_MAX`].
-    fn limit_unused_turns(&mut self, to: NodeId, task: TaskId, view: &dyn NodeView, now: Instant) {
+    fn limit_unused_turns(
+        &mut self,
+        to: NodeId,
+        task: TaskId,
+        node_view: &dyn NodeView,
+        now: Instant,
+    ) {
         let is_unused =
             |turn: &UploadTurn| (turn.phase, turn.to, turn.task) == (TurnPhase::Offered, to, task);
         let mut unused = self.turns.iter().filter(|(_, turn)| is_unused(turn));
         if let Some((oldest, _)) = unused.nth_back(UNUSED_TURNS_MAX) {
-            self.end_turn(*oldest, view, now);
+            self.end_turn(*oldest, node_view, now);
         }
     }
 
@@ -353,12 +369,12 @@ impl Node {
         &mut self,
         task: &TaskId,
         ticket: TurnTicket,
-        view: &dyn NodeView,
+        node_view: &dyn NodeView,
     ) -> Option<PieceIndex> {
         let Some(index) = self.pull_index(task) else {
             return self
                 .uploads
-                .suggest(ticket, &view.stored(task)?.stored_pieces);
+                .suggest(ticket, &node_view.stored(task)?.stored_pieces);
         };
         let running_pull = &mut self.pulls[index];
         running_pull

@@ -15,7 +15,7 @@ const REMOTE_TARGETS: [IpAddr; 2] = [
 const ARBITRARY_PORT: u16 = 9;
 
 /// Returns the source address for `destination`, or `None` without a route. For a local address,
-/// that is the address itself.
+/// that is usually the address itself.
 #[must_use]
 pub fn source_address(destination: IpAddr) -> Option<IpAddr> {
     let unspecified: IpAddr = if destination.is_ipv4() {
@@ -112,8 +112,9 @@ fn parse_address_v6(line: &str) -> Option<Ipv6Addr> {
         .map(Ipv6Addr::from)
 }
 
-/// Returns the two addresses that differ from `ip` in one of its two lowest bits. At least one of
-/// them is neither the network address nor the broadcast address of `ip`'s subnet.
+/// Returns the two addresses that differ from `ip` in one of its two lowest bits. In a subnet of
+/// eight or more addresses, at least one of them is neither the network address nor the broadcast
+/// address of `ip`'s subnet.
 fn adjacent_addresses(ip: IpAddr) -> [IpAddr; 2] {
     [1, 2].map(|bit_mask| match ip {
         IpAddr::V4(ip) => Ipv4Addr::from(u32::from(ip) ^ bit_mask).into(),

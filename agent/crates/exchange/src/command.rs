@@ -351,7 +351,7 @@ pub(crate) async fn execute(command: Command, pulls: &Arc<Pulls>) -> CommandRepl
                 return CommandReply::Failed;
             }
             // Without this, the store could drop the new blob instead of writing it to disk.
-            pulls.context.store.require_cached(&task);
+            pulls.context.store.forbid_stream_only(&task);
             CommandReply::Done
         }
         Command::Remove { task } => remove(task, pulls).await,

@@ -40,7 +40,7 @@ use crate::gossip::search::HolderSearch;
 use crate::gossip::tracker::{GossipTracker, TrackerEvent};
 use crate::gossip::view::AgentView;
 use crate::gossip::{Gossip, Roster};
-use crate::pull::task::{NodeStep, PullInput, PullIo, PullQueue};
+use crate::pull::task::{EventContext, PullInput, PullIo, PullQueue};
 use crate::upload::requests::{PeerRequest, PeerRequests};
 
 /// The capacity of each of the loop's queues. The loop handles an event in microseconds. Senders
@@ -103,7 +103,7 @@ impl NodeHandle {
         metrics: Arc<Metrics>,
         choose_home_tracker: impl FnOnce(Arc<WireTracker>) -> Arc<T>,
     ) -> (Self, JoinHandle<()>) {
-        let view = Arc::new(AgentView {
+        let node_view = Arc::new(AgentView {
             me,
             store,
             gossip_and_transport,
@@ -115,15 +115,15 @@ impl NodeHandle {
         // One slot is enough, because the loop empties this queue after each call that it starts.
         let (own_home, mut calls_to_self) = mpsc::channel(1);
         let wire = Arc::new(WireTracker {
-            view: view.clone(),
+            node_view: node_view.clone(),
             own_home,
         });
         let home_tracker = choose_home_tracker(wire.clone());
         let (reachability, reachability_receiver) = watch::channel(Reachability::default());
         let handle = Self {
             tracker: Arc::new(GossipTracker {
-                view: view.clone(),
-                search: HolderSearch::new(view.clone()),
+                node_view: node_view.clone(),
+                search: HolderSearch::new(node_view.clone()),
                 completed: broadcast::Sender::new(COMPLETED_BACKLOG),
                 events: tracker_sender,
                 reachability: reachability_receiver,
@@ -136,8 +136,10 @@ impl NodeHandle {
             pulls: pull_inputs,
             peers: peer_requests,
             tracker: tracker_events,
-            membership: view.gossip().map(|gossip| gossip.subscribe_to_membership()),
-            roster: view.gossip().map(|gossip| gossip.roster()),
+            membership: node_view
+                .gossip()
+                .map(|gossip| gossip.subscribe_to_membership()),
+            roster: node_view.gossip().map(|gossip| gossip.roster()),
         };
         let tracker = handle.tracker.clone();
         let join_handle = tokio::spawn(async move {
@@ -183,7 +185,7 @@ enum LoopEvent {
 struct NodeLoop<'a, T> {
     node: Node,
     /// Lets the node look up the members and the contents of the cache.
-    view: Arc<AgentView>,
+    node_view: Arc<AgentView>,
     tracker: Arc<GossipTracker>,
     /// The searches for holders that this node runs as a home.
     searches: SelectAll<BoxStream<'static, (TaskId, SearchProgress)>>,
@@ -209,8 +211,8 @@ impl<'a, T: Tracker + 'static> NodeLoop<'a, T> {
     ) -> Self {
         let now = clock::now();
         Self {
-            node: Node::new(tracker.view.me, Tuning::DEFAULT, rand::random(), now),
-            view: tracker.view.clone(),
+            node: Node::new(tracker.node_view.me, Tuning::DEFAULT, rand::random(), now),
+            node_view: tracker.node_view.clone(),
             tracker,
             searches: SelectAll::new(),
             pulls: BTreeMap::new(),
@@ -267,7 +269,7 @@ impl<'a, T: Tracker + 'static> NodeLoop<'a, T> {
             LoopEvent::Call(outcome) => self.handle_call_outcome(outcome),
             LoopEvent::Search((task, progress)) => {
                 self.node
-                    .handle_search_progress(task, progress, &*self.view, clock::now());
+                    .handle_search_progress(task, progress, &*self.node_view, clock::now());
             }
             LoopEvent::Membership(event) => self.handle_membership_event(event),
             LoopEvent::RosterChanged => self.handle_roster_change(),
@@ -275,15 +277,18 @@ impl<'a, T: Tracker + 'static> NodeLoop<'a, T> {
         }
     }
 
-    /// Returns the IO side of a task's pull, and a [`NodeStep`], through which the methods of
+    /// Returns the IO side of a task's pull, and a [`EventContext`], through which the methods of
     /// [`PullIo`] reach the node.
-    fn pull_io_and_step(&mut self, task: &TaskId) -> Option<(&mut PullIo, NodeStep<'_>)> {
-        let step = NodeStep {
+    fn pull_io_and_event_context(
+        &mut self,
+        task: &TaskId,
+    ) -> Option<(&mut PullIo, EventContext<'_>)> {
+        let event_context = EventContext {
             node: &mut self.node,
-            view: &self.view,
+            node_view: &self.node_view,
             now: clock::now(),
         };
-        Some((self.pulls.get_mut(task)?, step))
+        Some((self.pulls.get_mut(task)?, event_context))
     }
 
     fn handle_pull_input(&mut self, input: PullInput) {
@@ -292,16 +297,16 @@ impl<'a, T: Tracker + 'static> NodeLoop<'a, T> {
                 let task = start.task;
                 self.pull_changes.push(pull.watch_changes());
                 self.pulls.insert(task, *pull);
-                self.node.start_pull(*start, &*self.view, clock::now());
+                self.node.start_pull(*start, &*self.node_view, clock::now());
                 self.changed_pulls.insert(task);
             }
             PullInput::Event(id, event) => {
                 // An earlier pull of the same task may have left events in the queue.
-                if let Some((pull, step)) = self
-                    .pull_io_and_step(&id.task)
+                if let Some((pull, event_context)) = self
+                    .pull_io_and_event_context(&id.task)
                     .filter(|(pull, _)| pull.id() == id)
                 {
-                    pull.handle_event(event, step);
+                    pull.handle_event(event, event_context);
                     self.changed_pulls.insert(id.task);
                 }
             }
@@ -310,7 +315,7 @@ impl<'a, T: Tracker + 'static> NodeLoop<'a, T> {
 
     fn handle_timeout(&mut self) {
         let now = clock::now();
-        self.node.handle_timeout(&*self.view, now);
+        self.node.handle_timeout(&*self.node_view, now);
         if now >= self.next_maintenance_at {
             self.next_maintenance_at = now + times::PULSE / 2;
             for (task, pull) in &mut self.pulls {
@@ -339,14 +344,14 @@ impl<'a, T: Tracker + 'static> NodeLoop<'a, T> {
 
     fn handle_roster_change(&mut self) {
         let home_state = self.node.home();
-        home_state.set_zones(self.view.zones());
+        home_state.set_zones(self.node_view.zones());
         self.node
-            .handle_membership_change(&*self.view, clock::now());
+            .handle_membership_change(&*self.node_view, clock::now());
     }
 
     /// Executes all pending outputs of the node.
     fn execute_outputs(&mut self) {
-        while let Some(output) = self.node.poll_output(&*self.view) {
+        while let Some(output) = self.node.poll_output(&*self.node_view) {
             match output {
                 NodeOutput::Send { to, task, message } => match message {
                     NodeMessage::Call(number, call) => {
@@ -363,8 +368,8 @@ impl<'a, T: Tracker + 'static> NodeLoop<'a, T> {
                         send_to_waiter(&mut self.uploads.queued_turns, ticket, suggested)
                     }
                     message => {
-                        if let Some((pull, step)) = self.pull_io_and_step(&task) {
-                            pull.send(to, message, step);
+                        if let Some((pull, event_context)) = self.pull_io_and_event_context(&task) {
+                            pull.send(to, message, event_context);
                         }
                     }
                 },
@@ -397,8 +402,8 @@ impl<'a, T: Tracker + 'static> NodeLoop<'a, T> {
                     let _ = self.tracker.completed.send((task, geometry));
                 }
                 NodeOutput::UpstreamAction(task, action) => {
-                    if let Some((pull, step)) = self.pull_io_and_step(&task) {
-                        pull.execute_upstream_action(action, step);
+                    if let Some((pull, event_context)) = self.pull_io_and_event_context(&task) {
+                        pull.execute_upstream_action(action, event_context);
                     }
                 }
                 // The upload of this turn may begin, so its stream is told which pieces to send.
@@ -417,13 +422,13 @@ impl<'a, T: Tracker + 'static> NodeLoop<'a, T> {
     /// Closes those of the changed pulls that have an outcome.
     fn end_pulls(&mut self) {
         while let Some(task) = self.changed_pulls.pop_first() {
-            let Some((pull, step)) = self.pull_io_and_step(&task) else {
+            let Some((pull, event_context)) = self.pull_io_and_event_context(&task) else {
                 continue;
             };
-            let Some(outcome) = pull.poll_outcome(step.node, step.now) else {
+            let Some(outcome) = pull.poll_outcome(event_context.node, event_context.now) else {
                 continue;
             };
-            pull.end_in_node(&outcome, step);
+            pull.end_in_node(&outcome, event_context);
             // The outputs that result from `end_in_node` may refer to the pull, so they are
             // executed before the pull is removed.
             self.execute_outputs();
@@ -447,7 +452,7 @@ impl<'a, T: Tracker + 'static> NodeLoop<'a, T> {
         match (published_until, current.isolation.period_end()) {
             (Some(_), None) => tracing::info!("no longer isolated: a member answers"),
             (old_until, new_until) if old_until != new_until => {
-                let (other_member_count, port) = self.view.gossip().map_or((0, 0), |gossip| {
+                let (other_member_count, port) = self.node_view.gossip().map_or((0, 0), |gossip| {
                     let roster = gossip.current_roster();
                     (roster.other_members.len(), roster.me.peer_address.port())
                 });

@@ -165,7 +165,7 @@ impl Store {
                 blocking_read_permits: tokio::sync::Semaphore::new(read::BLOCKING_READS_MAX),
                 write_buffer_usage: BufferUsage::default(),
                 disk_latency: disk_latency::DiskLatency::default(),
-                requires_every_blob_cached: AtomicBool::new(false),
+                forbids_stream_only_for_all: AtomicBool::new(false),
                 last_piece_received_at: Mutex::new(clock::now()),
                 writeback_job_count: AtomicUsize::new(0),
                 open_runtime_file_count: AtomicUsize::new(0),

@@ -114,9 +114,9 @@ pub(super) struct BlobState {
     /// Whether a `writeback` job manages the blob, and decides whether and when it goes to the
     /// disk.
     pub(super) awaits_writeback: bool,
-    /// Whether a caller needs the blob to stay in the cache, so that it must not become transient
-    /// or truncated.
-    pub(super) must_stay_cached: bool,
+    /// Whether a caller has forbidden that the blob becomes stream-only. Its readers then wait for
+    /// a slow disk.
+    pub(super) forbids_stream_only: bool,
     /// The piece that a reader of the whole blob has last asked for, while that reader exists.
     pub(super) whole_blob_reader_piece: Option<PieceIndex>,
     /// The missing piece that a reader last waited for. Only readers whose range reaches the end of
@@ -201,7 +201,7 @@ impl BlobState {
             provisional_since: None,
             last_piece_stored_at: clock::now(),
             awaits_writeback: false,
-            must_stay_cached: false,
+            forbids_stream_only: false,
             whole_blob_reader_piece: None,
             last_awaited_piece: None,
             reader_waits: ReaderWaits::default(),

@@ -76,14 +76,14 @@ impl BlobState {
     /// Returns whether the truncation is in effect. It is not if the blob has completed anyway, or
     /// a caller has since required that the blob stay in the cache.
     pub(super) fn is_truncation_in_effect(&self) -> bool {
-        self.is_truncated && !self.must_stay_cached && self.status() == BlobStatus::Incomplete
+        self.is_truncated && !self.forbids_stream_only && self.status() == BlobStatus::Incomplete
     }
 
     /// Returns whether the blob may become stream-only: it is incomplete and not stream-only
     /// already, `writeback` has yet to decide whether it goes to disk, and no caller needs it to
     /// stay in the cache.
     fn may_become_stream_only(&self) -> bool {
-        !(self.is_transient || self.is_truncated || self.must_stay_cached)
+        !(self.is_transient || self.is_truncated || self.forbids_stream_only)
             && self.awaits_writeback
             && self.status() == BlobStatus::Incomplete
     }
@@ -112,7 +112,7 @@ impl Blob {
             state.reader_waits.are_excessive() && state.may_become_stream_only()
         }) && context.disk_latency.is_behind(clock::now())
             && !context.settings.verify_before_stream
-            && !context.requires_every_blob_cached()
+            && !context.forbids_stream_only_for_all()
             && context
                 .store
                 .upgrade()

@@ -162,7 +162,8 @@ impl Blob {
     /// - This blob is stream-only or about to be. It may then also exceed the buffer's memory
     ///   budget by an extra amount, the *overdraft*.
     /// - The disk is *behind*, which means that writes wait for it most of the time. This case does
-    ///   not apply if this blob `must_stay_cached`, because it then has to go to the disk anyway.
+    ///   not apply if this blob `forbids_stream_only`, because it then has to go to the disk
+    ///   anyway.
     fn buffer_or_write(&self, files: &BlobFiles, piece: VerifiedPiece) -> io::Result<()> {
         let disk_latency = &self.context.disk_latency;
         let store = self.context.store.upgrade();
@@ -173,7 +174,7 @@ impl Blob {
                 BufferFillLimit::FullOverdraft
             } else if state.delays_upstream_writes || state.is_truncation_in_effect() {
                 BufferFillLimit::PartialOverdraft
-            } else if state.must_stay_cached {
+            } else if state.forbids_stream_only {
                 BufferFillLimit::HalfBudget
             } else if is_behind {
                 BufferFillLimit::WholeBudget

@@ -80,9 +80,8 @@ impl BufferUsage {
 /// How many bytes the buffers of all blobs together may hold after a piece is added.
 #[derive(Clone, Copy)]
 pub(super) enum BufferFillLimit {
-    /// At most half of the budget, for a blob that a caller of `Store::require_cached` needs to
-    /// stay in the cache. Such a blob cannot be dropped when other blobs need room, so it must not
-    /// fill the buffer.
+    /// At most half of the budget, for a blob that was passed to `Store::forbid_stream_only`. Such
+    /// a blob cannot be dropped when other blobs need room, so it must not fill the buffer.
     HalfBudget,
     /// The blob's normal limit, `WriteBuffer::usual_bytes_max`.
     Usual,

@@ -459,8 +459,8 @@ impl<'a> WritePace<'a> {
 }
 
 impl StoreContext {
-    pub(super) fn requires_every_blob_cached(&self) -> bool {
-        self.requires_every_blob_cached.load(Ordering::Relaxed)
+    pub(super) fn forbids_stream_only_for_all(&self) -> bool {
+        self.forbids_stream_only_for_all.load(Ordering::Relaxed)
     }
 }
 
@@ -516,21 +516,21 @@ impl Store {
     /// Makes readers wait for a slow disk. No blob then becomes stream-only, or is dropped to free
     /// memory for write buffers. This does not keep a job from offloading a blob, or from dropping
     /// a redundant one.
-    pub fn require_every_blob_cached(&self) {
+    pub fn forbid_stream_only_for_all(&self) {
         self.context
-            .requires_every_blob_cached
+            .forbids_stream_only_for_all
             .store(true, Ordering::Relaxed);
     }
 
-    /// Like [`Self::require_every_blob_cached`] for one blob, which the caller needs in the cache.
+    /// Like [`Self::forbid_stream_only_for_all`] for one blob.
     /// This does not pin the blob. Such blobs may together use only half of the memory for write
     /// buffers, because they cannot be dropped to make room.
-    pub fn require_cached(&self, task: &TaskId) {
+    pub fn forbid_stream_only(&self, task: &TaskId) {
         if let Some(blob) = lock(&self.index).get(task) {
-            // If every blob must be cached anyway, the flag would only limit this blob to half of
-            // that memory.
+            // If no blob may become stream-only anyway, the flag would only limit this blob to half
+            // of that memory.
             blob.with_state(|state| {
-                state.must_stay_cached = !self.context.requires_every_blob_cached()
+                state.forbids_stream_only = !self.context.forbids_stream_only_for_all()
             });
         }
     }
@@ -538,10 +538,10 @@ impl Store {
     /// While the disk is too slow for the writes, returns the limit on the bytes in all write
     /// buffers together. Callers can avoid waiting for the disk by using only as many blobs at a
     /// time as fit within that limit. Returns `None` if the disk keeps up, or after
-    /// `require_every_blob_cached`.
+    /// `forbid_stream_only_for_all`.
     #[must_use]
     pub fn buffer_limit_if_disk_is_behind(&self) -> Option<u64> {
-        let is_limited_by_disk = !self.context.requires_every_blob_cached()
+        let is_limited_by_disk = !self.context.forbids_stream_only_for_all()
             && self.context.disk_latency.is_behind(clock::now());
         is_limited_by_disk.then(|| self.context.write_buffer_usage.bytes_max())
     }
@@ -550,7 +550,7 @@ impl Store {
     /// complete one if possible. This counts as a drop for a slow disk, because the disk has not
     /// emptied the buffers in time. Returns whether a blob was dropped. Blocking.
     pub(super) fn evict_one_buffered_blob(&self) -> bool {
-        if self.context.requires_every_blob_cached() {
+        if self.context.forbids_stream_only_for_all() {
             return false;
         }
         let victim = {
@@ -574,7 +574,7 @@ impl Store {
                 !in_use(blob)
                     && !pinned.contains(blob.task())
                     && buffered_piece_count > buffered_count_to_exceed
-                    && !blob.with_state(|state| state.must_stay_cached)
+                    && !blob.with_state(|state| state.forbids_stream_only)
             };
             let victim = index.values().filter(may_drop).max_by_key(|blob| {
                 blob.with_state(|state| (state.stored_pieces().is_full(), state.idle_time(now)))

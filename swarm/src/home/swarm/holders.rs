@@ -34,10 +34,9 @@ impl Swarm {
         }
     }
 
-    /// Picks holders for the pieces that `requester` lacks, at random to spread the load. A piece
-    /// gets at most one holder, and consecutive pieces get the same one as long as it has them.
-    /// `zone_request` is set if the task's members are in several zones. Only the holders in the
-    /// requester's zone count then.
+    /// Picks holders for the pieces that `requester` lacks, at random to spread the load.
+    /// Consecutive pieces get the same holder as long as it has them. `zone_request` is set if the
+    /// task's members are in several zones. Only the holders in the requester's zone count then.
     pub(super) fn pick_holders(
         &self,
         requester: NodeId,

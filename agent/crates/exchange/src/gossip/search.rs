@@ -61,7 +61,7 @@ type FindingSender = mpsc::Sender<SearchProgress>;
 
 /// Searches for holders.
 pub(crate) struct HolderSearch {
-    view: Arc<AgentView>,
+    node_view: Arc<AgentView>,
     /// The members that failed or were late to respond when a search last asked them. A search
     /// still asks them, but reports [`SearchProgress::ResponsiveMembersAnswered`] as soon as all
     /// other members have answered.
@@ -69,9 +69,9 @@ pub(crate) struct HolderSearch {
 }
 
 impl HolderSearch {
-    pub(crate) fn new(view: Arc<AgentView>) -> Arc<Self> {
+    pub(crate) fn new(node_view: Arc<AgentView>) -> Arc<Self> {
         Arc::new(Self {
-            view,
+            node_view,
             silent: Mutex::default(),
         })
     }
@@ -84,11 +84,14 @@ impl HolderSearch {
         task: TaskId,
         requester: NodeId,
     ) -> BoxStream<'static, SearchProgress> {
-        let roster = self.view.gossip().map(|gossip| gossip.current_roster());
+        let roster = self
+            .node_view
+            .gossip()
+            .map(|gossip| gossip.current_roster());
         let members = roster.iter().flat_map(|roster| roster.other_members.keys());
         let (silent, responsive): (Vec<_>, Vec<_>) = {
             let mut silent = lock(&self.silent);
-            let is_still_member = |id: &NodeId| self.view.transport_to(*id).is_some();
+            let is_still_member = |id: &NodeId| self.node_view.transport_to(*id).is_some();
             silent.retain(is_still_member);
             let asked = members.copied().filter(|member| *member != requester);
             asked.partition(|member| silent.contains(member))
@@ -178,21 +181,21 @@ impl HolderSearch {
     async fn report_own(&self, task: TaskId, findings: &FindingSender) {
         let started_at = Instant::now();
         let mut reported_at = None;
-        while let Some(blob) = self.view.store.importable_runtime_blob(task).await
+        while let Some(blob) = self.node_view.store.importable_runtime_blob(task).await
             && blob.length > 0
             && started_at.elapsed() < verification_timeout(blob.length)
         {
             if reported_at.is_none_or(|at: Instant| at.elapsed() >= VERIFYING_REPORT_INTERVAL) {
                 reported_at = Some(Instant::now());
-                self.view.store.request_import(task);
+                self.node_view.store.request_import(task);
                 let _ = findings.send(SearchProgress::VerifyingRuntimeBlob).await;
             }
             sleep(VERIFYING_POLL_INTERVAL).await;
         }
-        let geometry_and_pieces = self.view.store.peek(&task);
+        let geometry_and_pieces = self.node_view.store.peek(&task);
         if let Some((geometry, have)) = geometry_and_pieces.filter(|(_, have)| !have.is_empty()) {
             let holder = Holder {
-                member: self.view.me,
+                member: self.node_view.me,
                 geometry,
                 have,
             };
@@ -227,7 +230,7 @@ impl HolderSearch {
                     .await;
             }
         };
-        stream::iter(groups(self.view.me, members))
+        stream::iter(groups(self.node_view.me, members))
             .for_each_concurrent(concurrent_groups_max, ask)
             .boxed()
     }
@@ -254,7 +257,7 @@ impl HolderSearch {
         relay_to: Vec<NodeId>,
         findings: &FindingSender,
     ) -> Result<bool, NetError> {
-        let Some((transport, peer)) = self.view.transport_to(member) else {
+        let Some((transport, peer)) = self.node_view.transport_to(member) else {
             return Ok(relay_to.is_empty());
         };
         let mut first_frame = pin!(async {

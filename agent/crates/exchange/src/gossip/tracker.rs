@@ -37,7 +37,7 @@ pub(crate) enum TrackerEvent {
 /// The [`darter_tracker::Tracker`] whose homes are the members that gossip has found.
 #[derive(Clone)]
 pub struct GossipTracker {
-    pub(crate) view: Arc<AgentView>,
+    pub(crate) node_view: Arc<AgentView>,
     pub(crate) search: Arc<HolderSearch>,
     /// Tells subscribers within this agent when a member reports that it has completed a task whose
     /// home is this node.
@@ -55,7 +55,7 @@ impl GossipTracker {
     #[must_use]
     pub fn homes(&self, task: &TaskId) -> Vec<NodeId> {
         let reachability = self.reachability.borrow().clone();
-        reachability.homes(self.view.me, task, &*self.view, clock::now())
+        reachability.homes(self.node_view.me, task, &*self.node_view, clock::now())
     }
 
     /// Returns the first of [`Self::homes`].
@@ -74,12 +74,12 @@ impl GossipTracker {
             .filter_map(|task| self.home(task));
         // Only the packets on live connections are counted, so 0 means that there is no connection.
         let not_connected: BTreeSet<NodeId> = homes
-            .filter(|home| self.view.packets_received_from(*home) == 0)
+            .filter(|home| self.node_view.packets_received_from(*home) == 0)
             .collect();
         // Opening a stream sets up the connection. The stream itself is dropped unused.
         let dials = not_connected
             .into_iter()
-            .filter_map(|home| self.view.transport_to(home))
+            .filter_map(|home| self.node_view.transport_to(home))
             .map(|(transport, peer)| transport.open(peer));
         for dialled in futures_util::future::join_all(dials).await {
             if let Err(error) = dialled {
@@ -97,7 +97,7 @@ impl GossipTracker {
     /// Asks all members for a complete copy of a task, and returns its length. Returns `None` if no
     /// member reports one within [`times::SILENCE`].
     pub(crate) async fn search_cluster_for_length(&self, task: TaskId) -> Option<u64> {
-        let search = self.search.find(task, self.view.me);
+        let search = self.search.find(task, self.node_view.me);
         let mut search = pin!(search.take_until(tokio::time::sleep(times::SILENCE)));
         loop {
             match search.next().await? {

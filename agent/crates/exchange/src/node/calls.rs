@@ -76,7 +76,10 @@ impl<T: Tracker + 'static> NodeLoop<'_, T> {
         self.calls.incoming_call_count += 1;
         let number = RequestNumber(self.calls.incoming_call_count);
         let now = clock::now();
-        match self.node.handle_call(from, number, call, &*self.view, now) {
+        match self
+            .node
+            .handle_call(from, number, call, &*self.node_view, now)
+        {
             Some(reply) => drop(caller.send(reply)),
             None => drop(self.calls.waiting_for_search.insert(number, caller)),
         }
@@ -86,7 +89,9 @@ impl<T: Tracker + 'static> NodeLoop<'_, T> {
         let now = clock::now();
         match event {
             TrackerEvent::Call(home, call, caller) => {
-                let number = self.node.track_call_outside_pull(home, &*self.view, now);
+                let number = self
+                    .node
+                    .track_call_outside_pull(home, &*self.node_view, now);
                 self.calls.callers_outside_loop.insert(number, caller);
                 let task = None;
                 self.send_call(home, task, number, *call);
@@ -96,7 +101,8 @@ impl<T: Tracker + 'static> NodeLoop<'_, T> {
                 self.calls.callers_outside_loop.retain(|number, caller| {
                     let is_gone = caller.is_closed();
                     if is_gone {
-                        self.node.handle_abandoned_call(*number, &*self.view, now);
+                        self.node
+                            .handle_abandoned_call(*number, &*self.node_view, now);
                     }
                     !is_gone
                 });
@@ -109,21 +115,22 @@ impl<T: Tracker + 'static> NodeLoop<'_, T> {
         let now = clock::now();
         match outcome.reply {
             Ok(mut reply) => {
-                if let Some((pull, step)) =
-                    outcome.task.and_then(|task| self.pull_io_and_step(&task))
+                if let Some((pull, event_context)) = outcome
+                    .task
+                    .and_then(|task| self.pull_io_and_event_context(&task))
                 {
                     // If the reply makes the pull use the upstream instead of peers, the pull
                     // records why. The reply may also pause the upstream requests with one client's
                     // credentials. If the pull can use another client's credentials, it removes the
                     // pause from the reply.
-                    pull.record_and_adjust_reply(&mut reply, step.node);
+                    pull.record_and_adjust_reply(&mut reply, event_context.node);
                 }
                 self.node.handle_reply(number, reply, now);
             }
             Err(TrackerError::Unreachable { reason }) => {
                 tracing::debug!(reason, "a call to a home failed");
                 self.node
-                    .handle_unanswered(number, reason, &*self.view, now);
+                    .handle_unanswered(number, reason, &*self.node_view, now);
             }
             Err(error) => self.node.handle_reply(number, Reply::Failed(error), now),
         }

@@ -67,7 +67,7 @@ impl UploadSignals {
 impl<T: Tracker + 'static> NodeLoop<'_, T> {
     pub(super) fn handle_peer_request(&mut self, request: PeerRequest) {
         let node = &mut self.node;
-        let cluster_view = &*self.view;
+        let cluster_view = &*self.node_view;
         let now = clock::now();
         match request {
             PeerRequest::Call(peer, call, reply) => self.dispatch_call(peer, *call, reply),
@@ -120,7 +120,7 @@ impl<T: Tracker + 'static> NodeLoop<'_, T> {
         let task = peer_offer.task;
         match self
             .node
-            .handle_session_offer(peer, peer_offer, &*self.view, clock::now())
+            .handle_session_offer(peer, peer_offer, &*self.node_view, clock::now())
         {
             SessionAnswer::Open(own_offer) => {
                 let pull = self.pulls.get_mut(&task)?;

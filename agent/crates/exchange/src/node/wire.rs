@@ -23,7 +23,7 @@ pub(super) type CallToOwnHome = (Call, oneshot::Sender<Reply>);
 /// The [`darter_tracker::Tracker`] that sends calls to other members.
 pub(super) struct WireTracker {
     /// This node's view of the cluster, which has its own ID and the transports to its peers.
-    pub(super) view: Arc<AgentView>,
+    pub(super) node_view: Arc<AgentView>,
     /// The queue for the calls whose home is this node. It does not fill up, because the node's
     /// loop takes each such call out right after starting it.
     pub(super) own_home: mpsc::Sender<CallToOwnHome>,
@@ -32,14 +32,14 @@ pub(super) struct WireTracker {
 impl WireTracker {
     /// Sends a call of any kind to a home, and returns the home's reply.
     pub(super) async fn call(&self, home: NodeId, call: Call) -> Result<Reply, TrackerError> {
-        if home == self.view.me {
+        if home == self.node_view.me {
             let (reply_sender, reply) = oneshot::channel();
             let queued = self.own_home.try_send((call, reply_sender));
             queued.map_err(|_| TrackerError::Overloaded)?;
             return reply.await.map_err(unreachable_home_error);
         }
         let transport_and_peer = self
-            .view
+            .node_view
             .transport_to(home)
             .ok_or("it is not a known member");
         let (transport, peer) = transport_and_peer.map_err(unreachable_home_error)?;

@@ -234,7 +234,7 @@ impl RangeReader {
                 && RangeRead::new(request, request.range.clone())
                     .needs_stored_copy(self.pulls.sizes())
             {
-                self.pulls.context.store.require_cached(&request.task);
+                self.pulls.context.store.forbid_stream_only(&request.task);
             }
             self.upstream_comparison =
                 no_cache_request.and_then(NoCacheRequest::start_upstream_comparison);

@@ -120,7 +120,7 @@ impl Pulls {
         let handle = running::join_or_start(self, demand).await?;
         if !is_segment {
             // The caller wants the blob in the cache, so it must not become stream-only.
-            self.context.store.require_cached(&task);
+            self.context.store.forbid_stream_only(&task);
         }
         let _keeps_running = BackgroundPullGuard::new(handle.clone());
         let error = handle.wait_for_end().await;

@@ -74,9 +74,9 @@ pub struct PullQueue(pub(crate) mpsc::Sender<PullInput>);
 
 /// What a pull needs to handle one event of the node's loop: the node, its view of the members and
 /// the cache, and the time.
-pub(crate) struct NodeStep<'a> {
+pub(crate) struct EventContext<'a> {
     pub(crate) node: &'a mut Node,
-    pub(crate) view: &'a Arc<AgentView>,
+    pub(crate) node_view: &'a Arc<AgentView>,
     pub(crate) now: Instant,
 }
 
@@ -220,10 +220,14 @@ impl PullIo {
     }
 
     /// Passes an event to the node.
-    pub(crate) fn handle_event(&mut self, event: PullEvent, step: NodeStep<'_>) {
-        let NodeStep { node, view, now } = step;
+    pub(crate) fn handle_event(&mut self, event: PullEvent, event_context: EventContext<'_>) {
+        let EventContext {
+            node,
+            node_view,
+            now,
+        } = event_context;
         let task = &self.id().task;
-        let view = &**view;
+        let node_view = &**node_view;
         // A finished job takes memory until it is joined.
         while self.jobs.try_join_next().is_some() {}
         match event {
@@ -256,7 +260,7 @@ impl PullIo {
                 // A session could not be opened. `handle_unanswered` also handles failed calls to
                 // homes, and only those need a text with the reason.
                 let reason = String::new();
-                node.handle_unanswered(request_number, reason, view, now);
+                node.handle_unanswered(request_number, reason, node_view, now);
             }
             // The peer has new pieces. Its session reads no further frame until `_permit` is
             // dropped.
@@ -272,7 +276,7 @@ impl PullIo {
             }
             PullEvent::TurnRequestFailed(peer, refusal) => {
                 self.turns.turn_requests.remove(&peer);
-                node.handle_turn_request_failed(peer, task, refusal, view, now);
+                node.handle_turn_request_failed(peer, task, refusal, node_view, now);
             }
             // Pieces from this peer are waiting for this node's disk.
             PullEvent::PeerBatchAwaitsDisk(peer) => node.with_downloader(task, now, |downloader| {
@@ -293,7 +297,7 @@ impl PullIo {
             }
             PullEvent::PeerBatchFailed(peer, first_piece_of_batch, refusal) => {
                 self.turns.record_batch_failed(peer, first_piece_of_batch);
-                node.handle_batch_failed(peer, task, first_piece_of_batch, refusal, view, now);
+                node.handle_batch_failed(peer, task, first_piece_of_batch, refusal, node_view, now);
             }
             PullEvent::RunPiecesStored(run, pieces) => {
                 self.record_run_progress(run, now);

@@ -180,8 +180,8 @@ async fn the_next_pull_of_an_abandoned_one_starts_afresh() {
 #[tokio::test(start_paused = true)]
 async fn a_copy_that_is_wanted_or_holds_up_nobody_is_not_given_up() {
     let wishes: [fn(&Store, TaskId); 3] = [
-        |store, _| store.require_every_blob_cached(),
-        |store, task| store.require_cached(&task),
+        |store, _| store.forbid_stream_only_for_all(),
+        |store, task| store.forbid_stream_only(&task),
         |store, task| store.replace_kept_image_pins([task].into()),
     ];
     for wish in wishes {
@@ -258,7 +258,7 @@ async fn bytes_that_ran_ahead_are_compared_before_a_reader_ends_early() {
 async fn a_truncated_blob_is_finished_for_a_caller_that_wants_the_copy() {
     let mut pull = SlowPull::new(layer(1)).await;
     assert!(pull.blob.truncate());
-    pull.store.require_cached(&pull.content.task);
+    pull.store.forbid_stream_only(&pull.content.task);
     assert!(!pull.blob.is_stream_only() && pull.reader.end_early_if_truncated().await.is_none());
 }
 

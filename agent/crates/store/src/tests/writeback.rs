@@ -436,7 +436,7 @@ async fn blobs_that_were_read_give_way_while_the_disk_is_behind() {
     for (is_keeping, are_layers) in [(false, false), (false, true), (true, false)] {
         let (disk, store) = NodeDisk::new(4 * MIB);
         if is_keeping {
-            store.require_every_blob_cached();
+            store.forbid_stream_only_for_all();
         }
         let now = darter_common::clock::now();
         let pace = &store.context.disk_latency;
@@ -478,7 +478,7 @@ async fn a_layer_that_is_preheated_or_mostly_written_does_not_give_way() {
         for seed in 1..=3 {
             drop(pull(&store, &layer(seed)).await);
             if is_preheated {
-                store.require_cached(&layer(1).task);
+                store.forbid_stream_only(&layer(1).task);
             }
             sleep(MOMENT).await;
         }
@@ -493,7 +493,7 @@ async fn preheats_leave_half_of_the_buffer_to_others() {
     let (_disk, store) = NodeDisk::new(4 * MIB);
     for content in (1..=4).map(layer) {
         let blob = content.begin(&store);
-        store.require_cached(&content.task);
+        store.forbid_stream_only(&content.task);
         content.write_all(&blob).await;
     }
     let kept = store.buffered_bytes();

@@ -126,12 +126,12 @@ async fn every_holder_is_found_past_earlier_and_mute_members() {
         });
     }
     for search in &searches {
-        let mut roster = search.view.gossip().unwrap().roster();
+        let mut roster = search.node_view.gossip().unwrap().roster();
         let all = roster.wait_for(|roster| roster.other_members.len() + 1 == usize::from(MEMBERS));
         timeout(times::FORGET_AFTER, all).await.unwrap().unwrap();
     }
     let home = &searches[0];
-    let findings: Vec<_> = home.find(task(), home.view.me).collect().await;
+    let findings: Vec<_> = home.find(task(), home.node_view.me).collect().await;
     let found = findings.iter().filter_map(|finding| match finding {
         SearchProgress::Holder(holder) if holder.have == Bitmap::full(1) => Some(holder.member),
         _ => None,

@@ -8,7 +8,7 @@ use darter_tracker::{ErrorKind, NodeId, PieceRange};
 use darter_transport::{FrameReceiver, FrameSender};
 
 use super::events::PullEvent;
-use super::{NodeStep, PullIo};
+use super::{EventContext, PullIo};
 use crate::peer;
 use crate::pull::peer_jobs;
 
@@ -42,9 +42,9 @@ impl PullIo {
     }
 
     /// Carries out a message that the swarm's `Node` has addressed to the peer `to`.
-    pub(crate) fn send(&mut self, to: NodeId, message: NodeMessage, loop_step: NodeStep<'_>) {
+    pub(crate) fn send(&mut self, to: NodeId, message: NodeMessage, loop_step: EventContext<'_>) {
         let task = self.id().task;
-        let member_view = loop_step.view.clone();
+        let member_view = loop_step.node_view.clone();
         match message {
             NodeMessage::OfferSession(request_id, offer) => {
                 self.spawn(|_, _| async move {

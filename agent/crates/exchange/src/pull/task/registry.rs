@@ -22,7 +22,7 @@ use tokio::sync::mpsc;
 
 use super::events::PullEvent;
 use super::state::OpenRun;
-use super::{NodeStep, PullIo};
+use super::{EventContext, PullIo};
 use crate::pull::account::UpstreamReason;
 use crate::pull::clients::PullClient;
 use crate::pull::excerpt::is_excerpt;
@@ -37,9 +37,13 @@ const REPEAT_REQUEST_AFTER: Duration = Duration::from_secs(15);
 
 impl PullIo {
     /// Carries out an action that concerns the upstream.
-    pub(crate) fn execute_upstream_action(&mut self, action: Action, step: NodeStep<'_>) {
+    pub(crate) fn execute_upstream_action(
+        &mut self,
+        action: Action,
+        event_context: EventContext<'_>,
+    ) {
         match action {
-            Action::StartRun { run, pieces } => self.start_run(run, pieces, step),
+            Action::StartRun { run, pieces } => self.start_run(run, pieces, event_context),
             Action::ReadBatch { run, count } => {
                 if let Some(open) = self.runs.get(&run) {
                     // A *credit* lets the run's job read one batch of `count` pieces. The
@@ -51,8 +55,8 @@ impl PullIo {
             Action::StopRun { run } => {
                 if let Some(open) = self.runs.remove(&run) {
                     open.job.abort();
-                    if open.is_next_byte_overdue(step.now) {
-                        let ready_at = step.now;
+                    if open.is_next_byte_overdue(event_context.now) {
+                        let ready_at = event_context.now;
                         self.clients.record_failure(&open.client, ready_at);
                     }
                 }
@@ -80,8 +84,8 @@ impl PullIo {
 
     /// Starts the job that fetches a run, with the URL and headers of the client that is first in
     /// the pull's queue of clients.
-    fn start_run(&mut self, run: RunId, pieces: PieceRange, step: NodeStep<'_>) {
-        let NodeStep { node, now, .. } = step;
+    fn start_run(&mut self, run: RunId, pieces: PieceRange, event_context: EventContext<'_>) {
+        let EventContext { node, now, .. } = event_context;
         let Some(client) = self.clients.next_client().cloned() else {
             // No client has supplied credentials, or all were rejected.
             return node.with_downloader(&self.id().task, now, |downloader| {

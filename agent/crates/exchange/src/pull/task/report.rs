@@ -6,7 +6,7 @@ use darter_swarm::times;
 use darter_tracker::Geometry;
 use tracing::Instrument as _;
 
-use super::{NodeStep, PullIo};
+use super::{EventContext, PullIo};
 use crate::pull::error::PullError;
 use crate::pull::integrity::distrust;
 use crate::pull::integrity::wrong_bytes::{self, Evidence};
@@ -79,11 +79,15 @@ impl PullIo {
         }
     }
 
-    /// Records the outcome, and ends the pull in `step.node`, the swarm's state machine. Discards
-    /// the blob if it is poisoned.
-    pub(crate) fn end_in_node(&self, outcome: &Result<(), PullError>, step: NodeStep<'_>) {
+    /// Records the outcome, and ends the pull in `event_context.node`, the swarm's state machine.
+    /// Discards the blob if it is poisoned.
+    pub(crate) fn end_in_node(
+        &self,
+        outcome: &Result<(), PullError>,
+        event_context: EventContext<'_>,
+    ) {
         let _entered = self.span.enter();
-        self.record_summary(step.node, outcome);
+        self.record_summary(event_context.node, outcome);
         let ending = match outcome {
             Ok(()) => {
                 // If an earlier pull of the blob was poisoned, the blob's pulls have used only the
@@ -101,7 +105,7 @@ impl PullIo {
                 wrong_bytes::resume_offset_max(self.pull_handle().blob.geometry(), pulls.sizes());
             pulls
                 .integrity
-                .refuse_resume_up_to(task, resume_offset_max, step.now);
+                .refuse_resume_up_to(task, resume_offset_max, event_context.now);
             distrust::discard_poisoned(&pulls, &self.pull_handle().blob);
             // A client whose connection broke earlier may have wrong bytes, and may resume its
             // download. The task's homes must know of the wrong bytes, so that such a resumption
@@ -121,8 +125,12 @@ impl PullIo {
                 .spawn_awaited_on_stop(report.in_current_span());
         }
         audit::start_if_due(&self.entry.pulls, self.id().task);
-        step.node
-            .end_pull(&self.id().task, ending, &**step.view, step.now);
+        event_context.node.end_pull(
+            &self.id().task,
+            ending,
+            &**event_context.node_view,
+            event_context.now,
+        );
     }
 
     /// Tells the clients the outcome, and stops the pull's jobs. The last messages for neighbours
