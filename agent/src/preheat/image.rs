@@ -41,16 +41,29 @@ impl PlatformFilter {
             (Self::One(_), None) => true,
             (Self::One(wanted), Some(listed)) => {
                 let listed = [
-                    Some(&listed.os),
-                    Some(&listed.architecture),
-                    listed.variant.as_ref(),
+                    Some(listed.os.as_str()),
+                    Some(listed.architecture.as_str()),
+                    listed
+                        .variant
+                        .as_deref()
+                        .or(basic_variant(&listed.architecture)),
                 ];
                 wanted
                     .iter()
                     .zip(listed)
-                    .all(|(wanted, listed)| Some(wanted) == listed)
+                    .all(|(wanted, listed)| Some(wanted.as_str()) == listed)
             }
         }
+    }
+}
+
+/// Returns the variant that all CPUs of an architecture can run. Like containerd, the agent takes a
+/// platform without a variant to mean this one.
+fn basic_variant(architecture: &str) -> Option<&'static str> {
+    match architecture {
+        "amd64" => Some("v1"),
+        "arm64" => Some("v8"),
+        _ => None,
     }
 }
 
@@ -164,7 +177,9 @@ fn preference_rank(entry: &ManifestEntry) -> u8 {
     let Some(platform) = &entry.platform else {
         return 2;
     };
-    let is_basic_variant = matches!(platform.variant.as_deref(), None | Some("" | "v1" | "v8"));
+    let variant = platform.variant.as_deref().unwrap_or_default();
+    let is_basic_variant =
+        variant.is_empty() || Some(variant) == basic_variant(&platform.architecture);
     // An `amd64` CPU can run `386` too, but should get `amd64`. So `386` ranks with the other
     // variants.
     u8::from(!is_basic_variant || platform.architecture == "386")
@@ -176,7 +191,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn platforms_are_chosen_as_clients_choose_them() {
+    fn a_filter_matches_the_platforms_that_it_names() {
         let entry = |platform: &str| -> ManifestEntry {
             serde_json::from_str(&format!(r#"{{"digest":"d","size":1{platform}}}"#)).unwrap()
         };
@@ -188,6 +203,7 @@ mod tests {
             ("linux/arm/v7", [true, false]),
             ("linux/arm/v6", [false, false]),
             ("linux/amd64", [false, true]),
+            ("linux/amd64/v1", [false, true]),
             ("linux/amd64/v2", [false, false]),
         ] {
             let wanted: PlatformFilter = wanted.parse().unwrap();

@@ -21,15 +21,19 @@ pub(super) enum NextPage {
     End,
     /// The next page has this query.
     Query(String),
-    /// There is a next page, but the agent must not save it. The link to it either has no query, or
-    /// has a query with an unknown parameter, which may be a credential.
+    /// There may be a next page, but the agent must not save it. The link to it is not ASCII, has
+    /// no query, or has a query with an unknown parameter, which may be a credential.
     UnsafeToSave,
 }
 
 impl NextPage {
     /// Finds out from the `Link` headers of a page what follows it.
     pub(super) fn from_headers(headers: &HeaderMap) -> Self {
-        let values = headers.get_all(LINK).iter();
+        let values = headers.get_all(LINK);
+        if values.iter().any(|value| value.to_str().is_err()) {
+            return Self::UnsafeToSave;
+        }
+        let values = values.iter();
         let links = values.flat_map(|value| value.to_str().unwrap_or_default().split('<'));
         let mut links = links.filter_map(|link| link.split_once('>'));
         let Some((url, _)) = links.find(|(_, relation)| relation.contains("next")) else {

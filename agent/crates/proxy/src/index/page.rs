@@ -180,7 +180,8 @@ impl IndexPage {
     /// next, and the tags must be passed in the page's order. Returns `None` if the tag stays as it
     /// is.
     pub(super) fn rewrite_html_tag(&mut self, tag: &[u8]) -> Option<Vec<u8>> {
-        let tag = std::str::from_utf8(tag).ok()?;
+        // A page in another encoding must not get its links and its user text past these checks.
+        let tag = &*String::from_utf8_lossy(tag);
         let is_comment = self.is_in_comment || tag.starts_with("<!--");
         self.is_in_comment = is_comment && !tag.contains("-->");
         let name = tag.get(1..).and_then(|rest| {
@@ -291,6 +292,16 @@ mod tests {
             let rewritten = page.rewrite_html_tag(tag.as_bytes());
             assert_eq!(rewritten.map(|it| String::from_utf8(it).unwrap()), expected);
         }
+    }
+
+    #[test]
+    fn tags_are_read_even_if_their_text_is_not_utf8() {
+        let redirect = None;
+        let mut page = page_of("https://idx", redirect);
+        let rewritten = page.rewrite_html_tag(b"<a href='/hf/a'>caf\xe9").unwrap();
+        assert!(rewritten.starts_with(b"<a href='http://h:1/pypi/files/idx/hf/a'>"));
+        page.rewrite_html_tag(b"<p>caf\xe9");
+        assert!(page.has_user_text);
     }
 
     #[test]
