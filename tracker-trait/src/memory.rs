@@ -274,7 +274,8 @@ impl Tracker for MemoryTracker {
         Ok(())
     }
 
-    // The calling member complains about a peer. It is the "client" in the request's name.
+    // The calling member complains about a peer. "Client" in `ClientErrorRequest` means the calling
+    // member.
     async fn report_error(
         &self,
         _node: NodeId,

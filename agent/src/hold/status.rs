@@ -30,8 +30,8 @@ use crate::preheat::client::PreheatProgress;
 /// message to another member.
 const REASON_CHARS_MAX: usize = 400;
 
-/// The shortest delay before the next attempt, after an upstream has refused an entry. Repeated
-/// wrong passwords can lock an account.
+/// The shortest time from the start of an attempt that an upstream has refused to the next attempt.
+/// Repeated wrong passwords can lock an account.
 pub(super) const REFUSAL_RETRY_DELAY_MIN: Duration = Duration::from_secs(30);
 
 /// The shortest delay between the attempts that a wait triggers to find out whether a rate limit
@@ -147,8 +147,8 @@ impl EntryState {
             );
         }
         // To a wait, a node that has a revision reports `Working`, and not `Ready`, until a recent
-        // attempt has confirmed that revision. The exception is a pause, in which no attempt can
-        // start.
+        // attempt has confirmed that revision. The exceptions are a pause, in which no attempt can
+        // start, and a revision that may be outdated.
         let awaits_attempt =
             needs_attempt && self.is_ready && !self.may_be_outdated && !is_upstream_paused;
         let is_downloading = received_bytes > 0 && received_bytes < total_bytes;

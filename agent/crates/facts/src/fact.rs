@@ -121,7 +121,7 @@ pub struct UsedCredentialsKey {
 
 impl std::fmt::Debug for UsedCredentialsKey {
     fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(formatter, "UsedLoginKey({:?})", self.used_at)
+        write!(formatter, "UsedCredentialsKey({:?})", self.used_at)
     }
 }
 
@@ -484,8 +484,8 @@ impl SentFacts {
     }
 
     /// Returns the offset of the sender's clock. The facts were sent at some time between
-    /// `earliest` and `latest` on the receiver's clock. A delay in transit must not count as an
-    /// offset, because that would make old facts look new.
+    /// `earliest` and `latest` on the receiver's clock. If a delay in transit can explain the
+    /// difference, the offset is zero, because a wrong offset would make old facts look new.
     pub(crate) fn sender_clock_offset(&self, earliest: WallTime, latest: WallTime) -> ClockOffset {
         let ahead = self.sent_at.since(latest);
         if earliest.since(self.sent_at).max(ahead) <= CLOCK_TOLERANCE {

@@ -146,42 +146,42 @@ impl Pulls {
         Geometry::new(length, piece_size).map_err(PullError::unsuited)
     }
 
-    /// Opens a blob for writing, and claims cache space for all of it.
+    /// Opens a blob for writing, and reserves cache space for all of it.
     pub(super) async fn create_blob(
         &self,
         task: TaskId,
         geometry: Geometry,
     ) -> Result<Arc<Blob>, PullError> {
         let blob = self
-            .open_blob_and_claim_space(task, geometry, geometry.length())
+            .open_blob_with_room_for(task, geometry, geometry.length())
             .await?;
         let all_pieces = None;
         blob.mark_wanted(all_pieces);
         Ok(blob)
     }
 
-    /// Opens a blob for writing, and claims cache space for `wanted_bytes`. That is the size of the
-    /// pieces that the caller is going to pass to `Blob::mark_wanted`, for which the store then
-    /// reserves space. Fails if the disk hangs.
-    pub(super) async fn open_blob_and_claim_space(
+    /// Opens a blob for writing, and fails if the cache cannot make room for `wanted_bytes` or if
+    /// the disk hangs. The space is reserved only when the caller passes the wanted pieces to
+    /// `Blob::mark_wanted`.
+    pub(super) async fn open_blob_with_room_for(
         &self,
         task: TaskId,
         geometry: Geometry,
         wanted_bytes: u64,
     ) -> Result<Arc<Blob>, PullError> {
-        let claim = || {
+        let open = || {
             self.context
                 .store
                 .open_sparse_with_timeout(task, geometry, wanted_bytes)
         };
-        let claimed = match claim().await {
+        let opened = match open().await {
             // A blob that a client has requested takes priority over prefetched blobs that no
             // client has read. `release_unread` lets the store evict those, and returns whether
             // there were any.
-            Err(StoreError::Full { .. }) if self.prefetch.release_unread() => claim().await,
-            claimed => claimed,
+            Err(StoreError::Full { .. }) if self.prefetch.release_unread() => open().await,
+            opened => opened,
         };
-        claimed.map_err(|error| match error {
+        opened.map_err(|error| match error {
             StoreError::Stopped => PullError::Stopping,
             error => error.into(),
         })

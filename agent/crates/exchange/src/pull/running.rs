@@ -218,14 +218,14 @@ pub(super) async fn join_or_start(
     };
     drop(start_guard);
     PullError::check_length(&handle.blob, demand.length)?;
-    // The first demand for the whole blob has to claim the cache space for all of it.
+    // The first demand for the whole blob has to make room in the cache for all of it.
     if handle.began_with_ranges
         && demand.wants_whole_blob()
         && !running.is_pulling_whole_blob(&task)
     {
         let geometry = *handle.blob.geometry();
         pulls
-            .open_blob_and_claim_space(task, geometry, demand.length)
+            .open_blob_with_room_for(task, geometry, demand.length)
             .await?;
     }
     if let Some(client) = demand.client {
@@ -243,9 +243,9 @@ async fn start(pulls: &Arc<Pulls>, demand: Demand<'_>) -> Result<Arc<PullHandle>
         return Err(PullError::unsuited("too many pulls at a time"));
     }
     let geometry = pulls.known_or_new_geometry(&task, demand.length)?;
-    let claimed_bytes = bytes_to_claim(pulls, &demand, geometry);
+    let needed_bytes = bytes_that_must_fit(pulls, &demand, geometry);
     let blob = pulls
-        .open_blob_and_claim_space(task, geometry, claimed_bytes)
+        .open_blob_with_room_for(task, geometry, needed_bytes)
         .await?;
     // The place in the queue of the node's loop is reserved before the pull is created, and no
     // await follows. So the caller cannot be cancelled between the creation of the pull and the
@@ -299,7 +299,7 @@ async fn start(pulls: &Arc<Pulls>, demand: Demand<'_>) -> Result<Arc<PullHandle>
 
 /// Returns the bytes that must fit into the cache before a pull starts. If the store is set to
 /// verify each blob before it streams any of it, even a short range needs the whole blob.
-fn bytes_to_claim(pulls: &Pulls, demand: &Demand<'_>, geometry: Geometry) -> u64 {
+fn bytes_that_must_fit(pulls: &Pulls, demand: &Demand<'_>, geometry: Geometry) -> u64 {
     let store = &pulls.context.store;
     let Demand { task, length, .. } = demand;
     if store.verifies_before_stream() || demand.wants_whole_blob() {
@@ -320,8 +320,8 @@ fn bytes_to_claim(pulls: &Pulls, demand: &Demand<'_>, geometry: Geometry) -> u64
         }
     }
     // A large blob that cannot fit into the cache should be read in parts, even if this client
-    // wants little of it. A failed claim is what makes the caller switch to parts, so the whole
-    // length is claimed.
+    // wants little of it. The caller switches to parts when the bytes do not fit, so the whole
+    // length must fit here.
     if missing_bytes > 0 && pulls.sizes().is_longer_than_two_parts(*length) && !is_excerpt(task) {
         *length
     } else {
@@ -379,8 +379,8 @@ pub(super) struct PullHandle {
     pub(super) arriving: ArrivingPieces,
     /// The byte counts and the bandwidth limit, which the pulls of all slices of one file share.
     pub(super) download: Arc<Download>,
-    /// Whether the pull began for some ranges only, and so may not have claimed space for the whole
-    /// blob.
+    /// Whether the pull began for some ranges only, and so may not have made room in the cache for
+    /// the whole blob.
     began_with_ranges: bool,
     /// Whether the task is a segment or a part of a file. The file's reader then logs and records
     /// the outcome, in place of the pull.
