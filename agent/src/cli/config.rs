@@ -143,7 +143,7 @@ fn import(from: &Path, output: Option<&Path>, overwrite: bool, offline: bool) ->
     let Some(output) = output else {
         return print(imported.yaml.trim_end());
     };
-    match atomic_file::write_with_overwrite_hint(
+    match atomic_file::write_or_suggest_overwrite_flag(
         output,
         &imported.yaml,
         atomic_file::PUBLIC_MODE,

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use darter_common::metrics::{Metrics, MissReason};
 use darter_common::table::LruTable;
 use darter_config::WhenRegistryDown;
-use darter_exchange::pull::{ClientIdentity, Intent, PullError};
+use darter_exchange::pull::{ClientIdentity, PullError, ReadIntent};
 use darter_swarm::verdict::Verdict;
 use darter_tracker::{Digest, TaskId};
 use darter_upstream::{Upstream, UpstreamRequest};
@@ -130,7 +130,7 @@ pub(crate) struct Content {
     /// The request that fetches it from its upstream.
     pub(crate) upstream_request: UpstreamRequest,
     /// What the client means by its ranges and its other headers, such as resuming a download.
-    pub(crate) intent: Intent,
+    pub(crate) intent: ReadIntent,
     /// Its task in the swarm, or `None` if it may not be shared.
     pub(crate) task: Option<TaskId>,
     /// The digest that its bytes must have, whether they come from the swarm or the upstream.

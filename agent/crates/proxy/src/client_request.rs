@@ -14,7 +14,7 @@ use darter_common::registry::{RegistryPath, Resource, is_content_digest};
 use darter_common::server::Server;
 use darter_common::url::redact;
 use darter_config::WhenRegistryDown;
-use darter_exchange::pull::{Intent, TaskNames};
+use darter_exchange::pull::{ReadIntent, TaskNames};
 use darter_tracker::Digest;
 use darter_upstream::{Credentials, UpstreamRequest, UpstreamRequestBody, strip_credentials};
 use http::header::{
@@ -195,13 +195,13 @@ impl ClientRequest {
     }
 
     /// Returns the properties of the request that affect how the swarm serves it.
-    pub(crate) fn intent(&self) -> Intent {
+    pub(crate) fn intent(&self) -> ReadIntent {
         let range = range::parse_range_header(self.headers());
         // Some clients send `no-cache` with every download. Their `no-cache` is ignored unless the
         // request has a range.
         let ignores_no_cache =
             self.quirks.has(Quirk::AlwaysSendsNoCache) && range == RangeRequest::Whole;
-        Intent {
+        ReadIntent {
             is_open_ended: matches!(range, RangeRequest::One(RangeSpec::From(_, None))),
             // `From` is any range with a first offset, with or without an end. Only a client that
             // might append it to earlier bytes without verifying the result counts as resuming.

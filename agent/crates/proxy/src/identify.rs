@@ -469,7 +469,7 @@ impl RequestIdentifier {
         client_request.is_upstream_trusted = self.is_configured(&client_request.contacted_server);
         // A *trusted client* is known to be on this machine, and may reach any server. A loopback
         // client counts as one only if the listener is on loopback too, or in pass-through mode.
-        if !inbound.is_trusted_client
+        if !inbound.may_reach_any_host
             && !is_intercepted_server
             && !client_request.is_upstream_trusted
         {
@@ -504,7 +504,7 @@ impl RequestIdentifier {
             method,
             path: &uri.path()[endpoint.prefix.len()..],
             query: &query_suffix(uri),
-            is_trusted_client: inbound.is_trusted_client,
+            may_reach_any_host: inbound.may_reach_any_host,
             headers,
             hints: &mut request.hints,
             links: &mut link_map,

@@ -333,7 +333,7 @@ impl Proxy {
                         // A trusted client may reach hosts that the configuration does not name. A
                         // listener that is not on loopback trusts no client, except the local ones
                         // in pass-through mode.
-                        is_trusted_client: is_loopback_client
+                        may_reach_any_host: is_loopback_client
                             && (listens_on_loopback || listener_inbound.is_pass_through_mode),
                         is_loopback_client,
                         // `darter node configure` points this host's runtime at loopback, or at the
@@ -532,7 +532,7 @@ impl Proxy {
         // At a restricted port, such as that of SSH or the kubelet, even a trusted client may reach
         // only the hosts that the configuration names.
         let may_reach_any_host =
-            connection.inbound.is_trusted_client && !RESTRICTED_PORTS.contains(&server.port());
+            connection.inbound.may_reach_any_host && !RESTRICTED_PORTS.contains(&server.port());
         let upgrade = if self
             .hijack
             .as_ref()
@@ -650,7 +650,7 @@ fn preheat_request(url: Uri, headers: HeaderMap) -> (http::request::Parts, Inbou
     head.uri = url;
     head.headers = headers;
     let inbound = Inbound {
-        is_trusted_client: true,
+        may_reach_any_host: true,
         is_preheat: true,
         ..Inbound::default()
     };

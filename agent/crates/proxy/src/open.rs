@@ -15,7 +15,7 @@ use bytes::Bytes;
 use darter_common::http::BoxError;
 use darter_common::metrics::{FallbackReason, MissReason};
 use darter_common::readable::error_chain;
-use darter_exchange::pull::{BlobRequest, Evidence, PullError, UpstreamTakeover};
+use darter_exchange::pull::{BlobRequest, CorruptionEvidence, PullError, UpstreamTakeover};
 use darter_swarm::retry::HEADERS_DELAY_MAX;
 use darter_tracker::{Digest, TaskId};
 use darter_upstream::{Credentials, UpstreamError, content_range, has_content_encoding};
@@ -182,7 +182,8 @@ async fn from_swarm(
         let report_error = move |error: &BoxError, sent_bytes| {
             // The file may have changed, so the client's retry must check access again.
             authorizer.file_checks.forget(&upstream_request);
-            let evidence = Evidence::wrong_bytes_sent_up_to(last_range_start + sent_bytes);
+            let evidence =
+                CorruptionEvidence::wrong_bytes_sent_up_to(last_range_start + sent_bytes);
             let may_mix_versions = error.downcast_ref().is_some_and(risks_version_change);
             may_mix_versions.then(|| blobs.clone().report_wrong_bytes(all_versions_key, evidence))
         };
@@ -424,7 +425,7 @@ async fn verify_response(
     for key in task_to_report.into_iter().chain(all_versions_key) {
         let blobs = services.blobs.clone();
         whole_body = body::reporting_errors(whole_body, move |error, sent_bytes| {
-            let evidence = Evidence::wrong_bytes_sent_up_to(sent_bytes);
+            let evidence = CorruptionEvidence::wrong_bytes_sent_up_to(sent_bytes);
             is_digest_mismatch(error).then(|| blobs.clone().report_wrong_bytes(key, evidence))
         });
     }

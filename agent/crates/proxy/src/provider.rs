@@ -7,7 +7,8 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use bytes::Bytes;
 use darter_exchange::pull::{
-    self, BlobRequest, BlobStream, ClientIdentity, Evidence, Intent, PullError, Pulls, TaskNames,
+    self, BlobRequest, BlobStream, ClientIdentity, CorruptionEvidence, PullError, Pulls,
+    ReadIntent, TaskNames,
 };
 use darter_swarm::wire::Note;
 use darter_tracker::TaskId;
@@ -48,14 +49,14 @@ pub trait BlobProvider: Send + Sync {
         &self,
         task: TaskId,
         length: u64,
-        intent: Intent,
+        intent: ReadIntent,
         range: &Range<u64>,
     ) -> Result<(), PullError>;
 
     /// Reports that a task's bytes were wrong, so that no client resumes a download that has them,
     /// and all members discard any wrong copies that `evidence` lists. See
     /// [`pull::report_wrong_bytes`].
-    async fn report_wrong_bytes(self: Arc<Self>, task: TaskId, evidence: Evidence);
+    async fn report_wrong_bytes(self: Arc<Self>, task: TaskId, evidence: CorruptionEvidence);
 
     /// Chooses between two IDs of one file. `earlier` is the one that earlier releases of darter
     /// use, and is chosen if that saves a download. See [`Pulls::choose_task_id`].
@@ -104,13 +105,13 @@ impl BlobProvider for Pulls {
         &self,
         task: TaskId,
         length: u64,
-        intent: Intent,
+        intent: ReadIntent,
         range: &Range<u64>,
     ) -> Result<(), PullError> {
         pull::check_resumption(self, task, length, intent, range).await
     }
 
-    async fn report_wrong_bytes(self: Arc<Self>, task: TaskId, evidence: Evidence) {
+    async fn report_wrong_bytes(self: Arc<Self>, task: TaskId, evidence: CorruptionEvidence) {
         pull::report_wrong_bytes(&self, task, evidence).await
     }
 

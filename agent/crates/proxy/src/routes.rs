@@ -80,7 +80,7 @@ fn identify(
     let (head, ()) = request.ok()?.into_parts();
     let inbound = Inbound {
         // This stands for a client on this machine, which may reach any host.
-        is_trusted_client: true,
+        may_reach_any_host: true,
         ..Inbound::default()
     };
     let identifier = &proxy.pipeline.identifier;

@@ -6,9 +6,10 @@ use std::path::{Path, PathBuf};
 use super::root::FsRoot;
 
 /// systemd's unit directories, lowest precedence first.
-const DIRECTORIES: [&str; 4] = [
+const DIRECTORIES: [&str; 5] = [
     "/usr/lib/systemd/system",
     "/lib/systemd/system",
+    "/usr/local/lib/systemd/system",
     "/run/systemd/system",
     "/etc/systemd/system",
 ];
@@ -100,10 +101,15 @@ impl SystemdUnit {
     }
 
     /// Returns the variable `name`, such as `HTTPS_PROXY`, or else its lower-case form. The
-    /// runtimes are written in Go, which reads the proxy variables in that order.
+    /// runtimes are written in Go, which reads the proxy variables in that order, and skips an
+    /// empty one.
     pub(super) fn proxy_variable(&self, name: &str) -> Option<&EnvironmentValue> {
         let upper_case = self.environment.get(name);
-        upper_case.or_else(|| self.environment.get(&name.to_ascii_lowercase()))
+        let lower_case = self.environment.get(&name.to_ascii_lowercase());
+        match upper_case {
+            Some(setting) if !setting.value.is_empty() => upper_case,
+            _ => lower_case.or(upper_case),
+        }
     }
 
     /// Returns the words of the command line, with the unit's variables expanded.
@@ -114,8 +120,8 @@ impl SystemdUnit {
             .collect()
     }
 
-    /// Expands the variables in one word as systemd does. The value of `$NAME` is split into words.
-    /// The value of `${NAME}` is inserted without splitting.
+    /// Expands the variables in one word, if the unit defines them. The value of `$NAME` is split
+    /// into words. The value of `${NAME}` is inserted without splitting.
     fn expand(&self, word: &str) -> Vec<String> {
         let name = word.strip_prefix('$');
         if let Some(setting) = name.and_then(|name| self.environment.get(name)) {

@@ -55,7 +55,7 @@ fn parent_directory(path: &Path) -> &Path {
 
 /// Writes a file that the user requested. If it exists and `overwrite` is false, the error suggests
 /// `--overwrite`.
-pub fn write_with_overwrite_hint(
+pub fn write_or_suggest_overwrite_flag(
     path: &Path,
     text: &str,
     mode: u32,

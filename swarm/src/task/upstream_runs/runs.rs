@@ -79,7 +79,7 @@ impl Downloader {
     ) {
         self.measure_run(run, now);
         self.upstream_runs.sample.bytes += u64::from(self.geometry.piece_length(piece));
-        if self.neighbours.is_empty() && self.upstream_runs.can_start_run_within_limit(now) {
+        if self.neighbours.is_empty() && self.upstream_runs.is_below_concurrent_runs_limit(now) {
             self.link.schedule_pull_piece(now);
         }
     }

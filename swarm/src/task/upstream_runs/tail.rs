@@ -114,7 +114,7 @@ impl Downloader {
             // get no byte. So the gap is filled even at the node's limit on runs.
             Some(covered) => tail_end - covered.0 - 1,
             // Any other tail run must stay within both this pull's limit on runs and the node's.
-            None if !self.upstream_runs.can_start_run_within_limit(now)
+            None if !self.upstream_runs.is_below_concurrent_runs_limit(now)
                 || !self.node_allows_another_run() =>
             {
                 return None;

@@ -26,7 +26,7 @@ use crate::traces::{FinishedSpan, SpanKind};
 /// state.
 #[derive(Debug)]
 pub(crate) struct Download {
-    pub(super) account: ByteAccount,
+    pub(super) stats: DownloadStats,
     pub(super) bandwidth_limit: TaskRateLimit,
     /// The number of runs (range requests) that this node may have open at the upstream for parts
     /// that the client has not reached yet.
@@ -44,7 +44,7 @@ pub(crate) struct Download {
 impl Download {
     pub(super) fn new(limits: &Arc<RateLimits>) -> Arc<Self> {
         Arc::new(Self {
-            account: ByteAccount::default(),
+            stats: DownloadStats::default(),
             bandwidth_limit: limits.new_task_limit(),
             runs_ahead_max: AtomicUsize::new(1),
             hashes_pieces_on_arrival: AtomicBool::new(false),
@@ -56,7 +56,7 @@ impl Download {
 /// The counts of a download's received bytes and waiting times. Bytes are counted before they are
 /// stored, because storing the last piece ends the pull.
 #[derive(Debug, Default)]
-pub(super) struct ByteAccount {
+pub(super) struct DownloadStats {
     counts: Mutex<ByteCounts>,
 }
 
@@ -114,7 +114,7 @@ pub struct ReceivedBytes {
     pub last_at: Option<Instant>,
 }
 
-impl ByteAccount {
+impl DownloadStats {
     pub(super) fn received(&self) -> ReceivedBytes {
         lock(&self.counts).received
     }
@@ -160,7 +160,7 @@ impl ByteAccount {
     }
 
     /// Copies the counts of the pull of a `truncated` blob: one that the cache has stopped storing
-    /// because the disk is slow. `self` is the account of the download that reads the rest of that
+    /// because the disk is slow. `self` belongs to the download that reads the rest of that
     /// blob in parts (see `pull::task::slow_disk`).
     pub(super) fn copy_from_truncated(&self, truncated: &Self) {
         *lock(&self.counts) = lock(&truncated.counts).clone();
@@ -344,18 +344,18 @@ mod tests {
         upstream_bytes: u64,
         reason: Option<UpstreamReason>,
     ) -> String {
-        let account = ByteAccount::default();
+        let stats = DownloadStats::default();
         for (peer, bytes) in (1..).zip(bytes_per_peer) {
-            account.add_bytes_from_peer(NodeId::from_bytes([peer; 16]), *bytes);
+            stats.add_bytes_from_peer(NodeId::from_bytes([peer; 16]), *bytes);
         }
-        account.add_bytes_from_upstream(upstream_bytes);
+        stats.add_bytes_from_upstream(upstream_bytes);
         if let Some(reason) = reason {
-            account.record_upstream_reason(reason);
+            stats.record_upstream_reason(reason);
             // A reason that is declared earlier must not replace the recorded one.
-            account.record_upstream_reason(UpstreamReason::PeersSlow);
+            stats.record_upstream_reason(UpstreamReason::PeersSlow);
         }
         let names = ["app/b", "r/app/b"].map(str::to_owned);
-        account
+        stats
             .summarize(names, 40 * MIB, Duration::from_millis(940))
             .to_string()
     }
@@ -403,8 +403,8 @@ mod tests {
     #[test]
     fn counts_survive_a_truncation_and_the_disk_is_the_reason_only_if_peers_sent_bytes() {
         // Returns the bytes from peers, the bytes from the upstream, and the reason.
-        let summary = |truncated: &ByteAccount| {
-            let in_parts = ByteAccount::default();
+        let summary = |truncated: &DownloadStats| {
+            let in_parts = DownloadStats::default();
             in_parts.copy_from_truncated(truncated);
             in_parts.add_bytes_from_upstream(4);
             let names = Default::default();
@@ -412,7 +412,7 @@ mod tests {
             let ended = in_parts.summarize(names, length, Duration::ZERO);
             (ended.from_peers, ended.from_upstream, ended.upstream_reason)
         };
-        let truncated = ByteAccount::default();
+        let truncated = DownloadStats::default();
         truncated.add_bytes_from_upstream(1);
         assert_eq!(summary(&truncated), (0, 5, None));
         truncated.add_bytes_from_peer(NodeId::from_bytes([1; 16]), 2);

@@ -20,7 +20,7 @@ use tracing::Instrument as _;
 use super::error::PullError;
 use super::excerpt;
 use super::file_digest::FileDigestVerifier;
-use super::integrity::wrong_bytes::{self, Evidence, WrongCopy};
+use super::integrity::wrong_bytes::{self, CorruptionEvidence, WrongCopy};
 use super::piece_ranges::{bytes_of, has_range};
 use super::pulls::Pulls;
 use super::reads::{Audit, StoredPieceCounts};
@@ -121,7 +121,7 @@ async fn run_audit(pulls: &Pulls, task: TaskId) {
             // The bytes that are fetched again need an audit, even if the numbers of stored pieces
             // end up the same as now.
             pulls.reads.require_new_audit(task);
-            let evidence = Evidence {
+            let evidence = CorruptionEvidence {
                 resume_offset_max,
                 copies: wrong_copies,
                 // No pull is involved, so the report discards this node's wrong copies too.

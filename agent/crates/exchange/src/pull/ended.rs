@@ -110,7 +110,7 @@ impl Pulls {
     #[must_use]
     pub fn received_bytes(&self, task: &TaskId) -> Option<ReceivedBytes> {
         match self.running.get(task) {
-            Some(handle) => Some(handle.download.account.received()),
+            Some(handle) => Some(handle.download.stats.received()),
             None => self.history.received(task),
         }
     }

@@ -107,7 +107,7 @@ pub(super) async fn fetch_pieces(
             context.metrics.cross_zone_received_bytes.inc_by(length);
         }
         pulls.peer_traffic.record_bytes_from(peer.addr, length);
-        handle.download.account.add_bytes_from_peer(peer.id, length);
+        handle.download.stats.add_bytes_from_peer(peer.id, length);
         let upstream_fetcher = proof.signer.node();
         handle.piece_log.record_arrival(*piece, upstream_fetcher);
         bandwidth_limit.record_bytes(length);

@@ -19,7 +19,7 @@ use std::ops::Range;
 
 use darter_common::sizes::Sizes;
 
-use super::request::{BlobRequest, Intent};
+use super::request::{BlobRequest, ReadIntent};
 
 /// Rounding a range up to the whole blob's pieces fetches extra bytes from the upstream. That is
 /// accepted if the extra bytes are at most the range's length divided by this constant.
@@ -50,7 +50,7 @@ pub(super) struct RangeRead {
     /// request whose signature covers the `Range` header.
     pub(super) is_slice: bool,
     /// What the client's request says about its purpose.
-    pub(super) intent: Intent,
+    pub(super) intent: ReadIntent,
 }
 
 /// What the node knows about the range. A field that the planner does not consult for this kind of
@@ -157,7 +157,7 @@ impl Resumption {
     /// Returns the kind of resumption that a range may be, if any. `Sizes::short_tail_bytes_max` is
     /// the greatest length at which a range may still be an archive's table of contents.
     pub(super) fn classify(
-        intent: Intent,
+        intent: ReadIntent,
         range: &Range<u64>,
         length: u64,
         sizes: &Sizes,

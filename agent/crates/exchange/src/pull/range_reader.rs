@@ -30,16 +30,16 @@ use tokio::time::{Instant, sleep_until, timeout};
 use super::account::Download;
 use super::error::PullError;
 use super::forms::PlannedRange;
-use super::integrity::wrong_bytes::{self, Evidence};
+use super::integrity::wrong_bytes::{self, CorruptionEvidence};
 use super::open::{self, TruncationWatch};
 use super::parts::reader::PartsReader;
 use super::plan::continuation::{
-    Cause, Continuation, Interruption, Progress, Scope, Stage, Supplier, continuation,
+    Cause, Continuation, Interruption, Progress, ReadScope, Stage, Supplier, continuation,
 };
 use super::plan::{Form, RangeRead};
 use super::pulls::Pulls;
 use super::refresh::{NoCacheRequest, UpstreamComparison};
-use super::request::{BlobRequest, BlobStream, Intent, UpstreamTakeover};
+use super::request::{BlobRequest, BlobStream, ReadIntent, UpstreamTakeover};
 use super::task_read::{Delivered, TaskRead};
 use super::{remainder, segments, uncached};
 
@@ -361,7 +361,8 @@ impl RangeReader {
                         // `resume_offset_max` is the furthest offset that the client can have
                         // reached before the digest was checked. The cluster refuses to resume the
                         // download at any offset up to that one.
-                        let evidence = Evidence::wrong_bytes_sent_up_to(range.resume_offset_max);
+                        let evidence =
+                            CorruptionEvidence::wrong_bytes_sent_up_to(range.resume_offset_max);
                         let task = range.blob.request.task;
                         wrong_bytes::report_wrong_bytes(&self.pulls, task, evidence).await;
                     }
@@ -484,10 +485,10 @@ impl RangeReader {
         if is_after_failure {
             // The failure may be due to wrong bytes that another member has found. So the takeover
             // gets the same check as a client that resumes a download.
-            let intent = Intent {
+            let intent = ReadIntent {
                 is_open_ended: true,
                 may_resume: true,
-                ..Intent::default()
+                ..ReadIntent::default()
             };
             wrong_bytes::check_resumption(&self.pulls, request.task, request.length, intent, &rest)
                 .await?;
@@ -522,11 +523,11 @@ impl RangeReader {
             .is_some_and(TruncationWatch::has_ended_early)
     }
 
-    fn scope(&self) -> Scope {
+    fn scope(&self) -> ReadScope {
         match &self.consumer {
-            Consumer::Client(range) => Scope::Range(range.form),
-            Consumer::FileInParts(_) | Consumer::ExactTaskReader => Scope::Task,
-            Consumer::Predecessor => Scope::Predecessor,
+            Consumer::Client(range) => ReadScope::Range(range.form),
+            Consumer::FileInParts(_) | Consumer::ExactTaskReader => ReadScope::Task,
+            Consumer::Predecessor => ReadScope::Predecessor,
         }
     }
 
@@ -537,7 +538,7 @@ impl RangeReader {
         self.scope().may_change_supplier()
     }
 
-    /// Returns the request, if this reader is the one that acts on its [`Intent`], such as
+    /// Returns the request, if this reader is the one that acts on its [`ReadIntent`], such as
     /// `no-cache`. Otherwise the readers of the parts act on it, or the agent that this one has
     /// replaced does.
     fn request_if_responsible(&self) -> Option<&BlobRequest> {

@@ -26,7 +26,7 @@ use super::plan::{Check, Form, Reread};
 use super::pull_reader::PullReader;
 use super::pulls::Pulls;
 use super::range_reader::{Consumer, RangeReader};
-use super::request::{BlobRequest, BlobStream, Intent};
+use super::request::{BlobRequest, BlobStream, ReadIntent};
 use super::running::{self, Demand, PULLS_MAX};
 use super::task_read::TaskRead;
 use super::withhold::withhold_end;
@@ -335,7 +335,7 @@ async fn check_earlier_bytes(blob: RequestedBlob, reread: Reread) -> Result<(), 
         // The client's headers, such as `no-cache`, do not apply to the agent's own read. This read
         // is committed, so that it waits for a failing upstream. If it gave up, the client's
         // request would be forwarded, and the client could complete its file unchecked.
-        whole.intent = Intent::default();
+        whole.intent = ReadIntent::default();
         whole.is_response_committed = true;
         let whole = RequestedBlob::new(pulls.clone(), whole);
         let planned = PlannedRange::new(whole, 0..length, NOT_IN_SCAN).await;

@@ -262,7 +262,7 @@ impl Reads {
     pub(super) fn recent_read_in_parts(&self, task: &TaskId) -> Option<(u64, ReceivedBytes)> {
         let files = lock(&self.large_files);
         let file = files.iter().find(|file| file.task == *task)?;
-        Some((file.length, file.download.account.received()))
+        Some((file.length, file.download.stats.received()))
     }
 
     pub(super) fn forget_reads_in_parts(&self, tasks: &[TaskId]) {

@@ -17,7 +17,7 @@ use darter_swarm::times;
 use darter_tracker::{Bitmap, PieceDigest, PieceIndex};
 use darter_upstream::{RangeBody, UpstreamError};
 
-use super::integrity::wrong_bytes::{self, Evidence, WrongCopy};
+use super::integrity::wrong_bytes::{self, CorruptionEvidence, WrongCopy};
 use super::piece_ranges::pieces_of;
 use super::plan::RangeRead;
 use super::pulls::Pulls;
@@ -247,7 +247,7 @@ impl UpstreamComparison {
                     pieces.push((piece, digest));
                 }
             }
-            let mut evidence = Evidence::default();
+            let mut evidence = CorruptionEvidence::default();
             evidence.copies.push(WrongCopy { task, pieces });
             wrong_bytes::report_wrong_bytes(&pulls, task, evidence).await;
         }

@@ -36,7 +36,7 @@ pub struct BlobRequest {
     pub is_file: bool,
     /// What the client's ranges and other headers say about its purpose.
     #[serde(default)]
-    pub intent: Intent,
+    pub intent: ReadIntent,
     /// Whether the response has begun, so that no error status can be sent. This matters if the
     /// upstream keeps failing. With this flag, the read waits as long as the pull keeps trying, so
     /// some of the agent's own reads set it too. Without it, the read gives up before the proxy's
@@ -69,7 +69,7 @@ impl BlobRequest {
             range: 0..length,
             further_ranges: Vec::new(),
             is_file: false,
-            intent: Intent::default(),
+            intent: ReadIntent::default(),
             is_response_committed: false,
             is_withheld_entirely: false,
             client: None,
@@ -138,7 +138,7 @@ impl UpstreamTakeover {
 /// What a client means by its ranges and its other headers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 #[serde(default)]
-pub struct Intent {
+pub struct ReadIntent {
     /// Whether the client asks for one range that has no end, such as `bytes=100-`.
     pub is_open_ended: bool,
     /// Whether the client might be resuming a download: it could append its one range to bytes from

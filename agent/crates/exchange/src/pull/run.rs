@@ -250,7 +250,7 @@ impl Run {
         // aborts this job.
         handle
             .download
-            .account
+            .stats
             .add_bytes_from_upstream(u64::from(length));
         let fetcher = context.node_key.id();
         for piece in pieces.iter() {

@@ -347,7 +347,7 @@ impl Drop for PullEntry {
             .is_some_and(|current| Arc::ptr_eq(current, handle))
         {
             by_task.remove(task);
-            let received = handle.download.account.received();
+            let received = handle.download.stats.received();
             pulls.history.record_received(*task, received);
         }
         pulls.context.metrics.active_tasks.dec();

@@ -145,11 +145,10 @@ impl SegmentedFile {
         let length = *result.as_ref().unwrap_or(&0);
         let outcome = result.map(|_| ());
         let name = clients::file_name(&self.upstream_request);
-        let download_statistics = &self.download.account;
+        let stats = &self.download.stats;
         // The summary takes a short and a full name. A file has only one name, which serves as
         // both.
-        let summary =
-            download_statistics.summarize([name.clone(), name], length, started_at.elapsed());
+        let summary = stats.summarize([name.clone(), name], length, started_at.elapsed());
         let piece_map_for_status_page = None;
         ended::report(
             pulls,
@@ -396,8 +395,8 @@ impl SegmentDelivery {
     /// number of members, because they may all be polling the home.
     async fn try_claim(&self, waiting_since: Instant) -> Option<UpstreamClaim> {
         if waiting_since.elapsed() >= self.claim_timeout {
-            let download_statistics = &self.file.download.account;
-            download_statistics.record_upstream_reason(UpstreamReason::PeersSlow);
+            let stats = &self.file.download.stats;
+            stats.record_upstream_reason(UpstreamReason::PeersSlow);
             return Some(UpstreamClaim::ungranted(&self.file));
         }
         let claim = UpstreamClaim::acquire(&self.file).await;

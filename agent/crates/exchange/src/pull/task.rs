@@ -47,7 +47,7 @@ use tracing::{Instrument as _, Span};
 pub(crate) use self::events::PullEvent;
 use self::neighbours::{PendingTurns, Sessions};
 use self::state::{OpenRun, PullReaders, PullStatus};
-use super::account::{ByteAccount, UpstreamReason};
+use super::account::{DownloadStats, UpstreamReason};
 use super::clients::{self, PullClient, PullClients};
 use super::error::PullError;
 use super::excerpt::is_excerpt;
@@ -146,9 +146,9 @@ impl PullIo {
         let repository_names = client.map(|client| clients::short_and_full_name(&client.request));
         let status = PullStatus::new(repository_names, now);
         if avoids_peers {
-            let account = &entry.handle.download.account;
+            let stats = &entry.handle.download.stats;
             // The peers are avoided because their bytes failed the digest in an earlier pull.
-            account.record_upstream_reason(UpstreamReason::PeerBytesMismatched);
+            stats.record_upstream_reason(UpstreamReason::PeerBytesMismatched);
         }
         let mut clients = PullClients::default();
         if let Some(client) = pull_client {
@@ -174,8 +174,8 @@ impl PullIo {
 
     /// Returns the counters of received bytes and waiting times. They belong to the `download`,
     /// which is the state that the pulls of all parts or segments of one file share.
-    fn byte_account(&self) -> &ByteAccount {
-        &self.pull_handle().download.account
+    fn download_stats(&self) -> &DownloadStats {
+        &self.pull_handle().download.stats
     }
 
     pub(crate) fn id(&self) -> PullId {

@@ -33,7 +33,7 @@ pub(super) async fn open(
             return Ok(None);
         };
         download.bandwidth_limit.record_bytes(chunk.len() as u64);
-        download.account.add_bytes_from_upstream(chunk.len() as u64);
+        download.stats.add_bytes_from_upstream(chunk.len() as u64);
         Ok(Some((chunk, (body, download))))
     });
     Ok(match request.task.content() {

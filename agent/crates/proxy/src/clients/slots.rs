@@ -135,9 +135,9 @@ impl<C> ConnectionSlots<C> {
         }
     }
 
-    /// Evicts the idle client that has been evictable for longest, if a queued client could use its
-    /// slot. Returns the time at which to call this again. `None` means that no call is needed
-    /// until a client is queued or a Tokio task ends.
+    /// Evicts the idle client that has been evictable for longest, if a client is queued. Returns
+    /// the time at which to call this again. `None` means that no call is needed until a client is
+    /// queued or a Tokio task ends.
     pub(crate) fn evict_idle(&mut self, now: Instant) -> Option<Instant> {
         // Evict one client at a time. The port's loop calls this again once the evicted client's
         // task has ended.

@@ -35,7 +35,7 @@ pub(crate) struct EndpointRequest<'a> {
     pub(crate) query: &'a str,
     /// Whether the client is known to be on this machine, and may therefore reach any host through
     /// the agent.
-    pub(crate) is_trusted_client: bool,
+    pub(crate) may_reach_any_host: bool,
     /// The headers that go to the upstream. A client chooses its credentials by host name, and all
     /// endpoints have the agent's host name. So a client may send its credentials for `/hf` with a
     /// request to `/pypi`. A parser therefore removes the credentials that are meant for another

@@ -50,9 +50,9 @@ pub(crate) fn needs_heartbeats(version: Version, headers: &HeaderMap) -> bool {
 #[derive(Clone, Default)]
 pub(crate) struct Inbound {
     /// Whether the client may reach hosts that the configuration does not name. A loopback client
-    /// is trusted if the listener is on loopback too, or if `is_pass_through_mode` is set. The
-    /// requests that the agent builds for a preheat or a forecast are trusted too.
-    pub(crate) is_trusted_client: bool,
+    /// may if the listener is on loopback too, or if `is_pass_through_mode` is set. So may the
+    /// requests that the agent builds for a preheat or a forecast.
+    pub(crate) may_reach_any_host: bool,
     /// Whether the client connected over loopback. A browser on this machine does that too,
     /// possibly for a hostile web page.
     pub(crate) is_loopback_client: bool,
@@ -90,7 +90,7 @@ impl Inbound {
     /// Returns whether the client may use the endpoints. An untrusted client may do so only at
     /// `endpoints.listen`.
     pub(crate) fn may_use_endpoints(&self) -> bool {
-        self.is_trusted_client || self.endpoints_only
+        self.may_reach_any_host || self.endpoints_only
     }
 
     /// Returns whether a request addresses the agent as a server, such as a mirror or an endpoint,

@@ -85,13 +85,13 @@ pub(super) fn take_sealed_password(headers: &mut HeaderMap) -> Option<String> {
     };
     let values = headers.get_all(AUTHORIZATION);
     let first_sealed = values.iter().find(|value| is_sealed(value))?.clone();
-    let unsealed_values: Vec<_> = values
+    let other_values: Vec<_> = values
         .iter()
         .filter(|value| !is_sealed(value))
         .cloned()
         .collect();
     headers.remove(AUTHORIZATION);
-    for value in unsealed_values {
+    for value in other_values {
         headers.append(AUTHORIZATION, value);
     }
     Some(
@@ -168,11 +168,11 @@ pub(super) fn may_act_as_node(
     came_through_gateway: bool,
     client_request: &ClientRequest,
 ) -> bool {
-    // No client on another machine is ever *trusted*. The agent's own preheats are, and they have
-    // no connection whose address could be on loopback. A *confirmation* is the agent's own request
-    // for an image that containerd already has.
+    // `may_reach_any_host` is never set for a client on another machine. It is set for the agent's
+    // own preheats, which have no connection whose address could be on loopback. A *confirmation*
+    // is the agent's own request for an image that containerd already has.
     let is_on_node =
-        inbound.is_loopback_client || inbound.is_trusted_client || inbound.is_image_confirmation;
+        inbound.is_loopback_client || inbound.may_reach_any_host || inbound.is_image_confirmation;
     let is_endpoint_hub_or_s3 =
         client_request.is_at_endpoint || matches!(client_request.item, Item::Hub(_) | Item::S3);
     is_on_node && !came_through_gateway && !inbound.endpoints_only && !is_endpoint_hub_or_s3

@@ -82,7 +82,7 @@ fn parse(index: &Arc<Endpoint>, request: EndpointRequest<'_>) -> Result<Target, 
     cookies::keep_cookies_for_upstream(&mut page_request.headers, &index.server);
     // A trusted client is one that is known to be on this machine, and it may reach any host. For
     // any other client, the page must link to the package's server.
-    let required_link = if request.is_trusted_client {
+    let required_link = if request.may_reach_any_host {
         None
     } else {
         let server = package.server;

@@ -13,7 +13,7 @@ use darter_common::metrics::Metrics;
 use darter_common::sizes::Sizes;
 use darter_config::{HostNames, WhenRegistryDown};
 use darter_exchange::pull::{
-    BlobRequest, BlobStream, ClientIdentity, Evidence, Intent, PullError, TaskNames,
+    BlobRequest, BlobStream, ClientIdentity, CorruptionEvidence, PullError, ReadIntent, TaskNames,
 };
 use darter_swarm::wire::Note;
 use darter_testing::{self as testing, ScriptedReply, ScriptedServer, SeenRequest, reply};
@@ -410,13 +410,13 @@ impl BlobProvider for TestBlobs {
         &self,
         _: TaskId,
         _: u64,
-        _: Intent,
+        _: ReadIntent,
         _: &std::ops::Range<u64>,
     ) -> Result<(), PullError> {
         Ok(())
     }
 
-    async fn report_wrong_bytes(self: Arc<Self>, _: TaskId, _: Evidence) {}
+    async fn report_wrong_bytes(self: Arc<Self>, _: TaskId, _: CorruptionEvidence) {}
 
     fn choose_task_id(&self, task: TaskId, _: TaskId) -> TaskId {
         task

@@ -56,7 +56,7 @@ pub(super) fn hosts_lookup_if_table_suffices(
     });
     // Only a `hosts.toml` can pass credentials to the agent. And if a registry already has an entry
     // without the agent first, that entry would have to be edited. Appending entries solves neither
-    // problem.
+    // problem. The wildcard's entry counts too, because a new entry would hide its mirrors.
     if needs_credentials || lacking_agent.iter().any(|name| entry(name).is_some()) {
         return Ok(None);
     }

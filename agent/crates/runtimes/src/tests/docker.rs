@@ -62,6 +62,16 @@ fn docker_gets_the_proxy_and_the_ca_and_keeps_its_settings() {
         "/etc/default/docker sets",
     );
     stage.write(other, "");
+    let local_unit = "/usr/local/lib/systemd/system/docker.service";
+    stage.write(
+        local_unit,
+        "[Service]\nEnvironment=HTTPS_PROXY= https_proxy=http://proxy.corp:3128\n",
+    );
+    assert_refused(
+        stage.run(RuntimeKind::Docker, &yaml, &[]),
+        "docker.service sets HTTPS_PROXY=http://proxy.corp:3128",
+    );
+    stage.write(local_unit, "");
     stage.write(
         "/etc/docker/daemon.json",
         r#"{"proxies": {"https-proxy": "http://proxy.corp:3128"}}"#,

@@ -1,9 +1,9 @@
 //! Notices if a model has its weights in several formats, and suggests `include` or `exclude`
 //! patterns with which only one format is downloaded.
 //!
-//! A suggestion must not drop a file that the model needs. Here a *copy* is a file that repeats the
-//! weights of the safetensors, usually in another format. Weights in a subfolder are not always a
-//! copy, because the folders of a diffusion model or of a sentence transformer have weights of
+//! A suggestion should not drop weights that the model needs. Here a *copy* is a file that repeats
+//! the weights of the safetensors, usually in another format. Weights in a subfolder are not always
+//! a copy, because the folders of a diffusion model or of a sentence transformer have weights of
 //! their own.
 
 use std::collections::BTreeSet;
@@ -141,8 +141,8 @@ fn advice_to_exclude_copies(files: &[&RevisionFile]) -> Option<FormatAdvice> {
             is_copy.then(|| format!("*.{extension}"))
         }
     };
-    // A pattern for an extension is not suggested if it also matches a file that is not a copy. The
-    // suggestion then has the full path of each copy with that extension instead.
+    // A pattern for an extension is not suggested if it also matches a large file that is not a
+    // copy. The suggestion then has the full path of each copy with that extension instead.
     let non_copies = files
         .iter()
         .filter(|file| pattern_for_copy(&file.path).is_none());

@@ -30,7 +30,7 @@ use crate::members::{self, MemberResponse};
 use crate::pull::error::PullError;
 use crate::pull::plan::Resumption;
 use crate::pull::pulls::Pulls;
-use crate::pull::request::Intent;
+use crate::pull::request::ReadIntent;
 
 /// The limit on the pieces in one [`DamageNotice`], the message that tells a member of wrong bytes.
 /// A `WrongPieces` notice identifies a wrong copy by a sample of its pieces, each of which may be
@@ -56,7 +56,7 @@ const SEARCH_TIMEOUT: Duration = times::SILENCE;
 
 /// What is known about wrong bytes.
 #[derive(Default)]
-pub struct Evidence {
+pub struct CorruptionEvidence {
     /// If clients may have received wrong bytes: the greatest offset at which one of them can
     /// resume.
     pub(in crate::pull) resume_offset_max: Option<u64>,
@@ -69,7 +69,7 @@ pub struct Evidence {
     pub(in crate::pull) pull_will_discard_own_copy: bool,
 }
 
-impl Evidence {
+impl CorruptionEvidence {
     /// Creates the evidence that clients may have received wrong bytes before the offset
     /// `resume_offset_max`.
     #[must_use]
@@ -125,8 +125,8 @@ pub(in crate::pull) fn resume_offset_max(geometry: &Geometry, sizes: &Sizes) -> 
 /// Acts on `evidence`. If clients may have received wrong bytes, the homes record the damage. If
 /// there are wrong copies, this node and all other members discard them. The caller must abort its
 /// responses only afterwards, because their clients may resume at once on another node.
-pub async fn report_wrong_bytes(pulls: &Pulls, task: TaskId, evidence: Evidence) {
-    let Evidence {
+pub async fn report_wrong_bytes(pulls: &Pulls, task: TaskId, evidence: CorruptionEvidence) {
+    let CorruptionEvidence {
         resume_offset_max,
         copies,
         pull_will_discard_own_copy,
@@ -181,7 +181,7 @@ pub async fn check_resumption(
     pulls: &Pulls,
     task: TaskId,
     length: u64,
-    intent: Intent,
+    intent: ReadIntent,
     range: &Range<u64>,
 ) -> Result<(), PullError> {
     let homes_refuse = |offset| {

@@ -113,8 +113,8 @@ impl PartsReader {
         by_digest::record_parts_or_excerpt(&pulls, request.task, request.length, Form::Parts);
         let file = FileInParts::new(pulls, request);
         file.download
-            .account
-            .copy_from_truncated(&truncation.download.account);
+            .stats
+            .copy_from_truncated(&truncation.download.stats);
         let mut reader = Self::start(file, early_end.hasher, SPACE_TIMEOUT).await?;
         reader.start_offset = start_offset;
         reader.started_at = truncation.opened_at;
@@ -349,7 +349,7 @@ impl Drop for PartsReader {
         let names = clients::short_and_full_name(&request.upstream_request);
         let length = request.range.end - self.start_offset;
         let summary = download
-            .account
+            .stats
             .summarize(names, length, self.started_at.elapsed());
         let outcome = match self.error.take() {
             Some(error) => Err(error),

@@ -36,7 +36,7 @@ const UPSTREAM_TIMEOUT: Duration = times::STALE;
 pub(in crate::pull) struct Interruption {
     pub(in crate::pull) cause: Cause,
     pub(in crate::pull) stage: Stage,
-    pub(in crate::pull) scope: Scope,
+    pub(in crate::pull) scope: ReadScope,
     pub(in crate::pull) supplier: Supplier,
     pub(in crate::pull) progress: Progress,
     /// Whether every byte of the range has been passed on.
@@ -107,7 +107,7 @@ pub(in crate::pull) enum Stage {
 
 /// What is being read, which limits the places where it can continue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::pull) enum Scope {
+pub(in crate::pull) enum ReadScope {
     /// A client's range, which is now being read in the given form. It can continue at another
     /// supplier, or in another form.
     Range(Form),
@@ -118,7 +118,7 @@ pub(in crate::pull) enum Scope {
     Predecessor,
 }
 
-impl Scope {
+impl ReadScope {
     /// Returns whether the reader itself turns to the successor or the upstream. A file in parts
     /// leaves that to the reader of each part.
     pub(in crate::pull) fn may_change_supplier(self) -> bool {
@@ -261,7 +261,7 @@ impl Interruption {
 
     /// Returns the step for a client's range whose current form has failed at every supplier.
     fn step_for_form(&self) -> Option<Continuation> {
-        let Scope::Range(form) = self.scope else {
+        let ReadScope::Range(form) = self.scope else {
             return None;
         };
         let is_opening = self.stage == Stage::Opening;

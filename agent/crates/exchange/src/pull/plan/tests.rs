@@ -17,7 +17,7 @@ fn layer(range: Range<u64>) -> RangeRead {
         is_file: false,
         has_digest: true,
         is_slice: false,
-        intent: Intent::default(),
+        intent: ReadIntent::default(),
     }
 }
 

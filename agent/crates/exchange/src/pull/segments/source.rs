@@ -249,7 +249,7 @@ impl SegmentedFile {
                 break;
             };
             download.bandwidth_limit.record_bytes(chunk.len() as u64);
-            download.account.add_bytes_from_upstream(chunk.len() as u64);
+            download.stats.add_bytes_from_upstream(chunk.len() as u64);
             bytes.extend_from_slice(&chunk);
         }
         bytes.extend_from_slice(&[PADDING]);

@@ -26,7 +26,7 @@ use super::{EventContext, PullIo};
 use crate::pull::account::UpstreamReason;
 use crate::pull::clients::PullClient;
 use crate::pull::excerpt::is_excerpt;
-use crate::pull::integrity::wrong_bytes::{self, Evidence, WrongCopy};
+use crate::pull::integrity::wrong_bytes::{self, CorruptionEvidence, WrongCopy};
 use crate::pull::piece_ranges::bytes_of;
 use crate::pull::run::{Run, log_failure};
 
@@ -62,7 +62,7 @@ impl PullIo {
                 }
             }
             Action::CountFallback(why) => {
-                let (metric_reason, account_reason) = match why {
+                let (metric_reason, reported_reason) = match why {
                     UpstreamFallbackReason::HomeSilent => {
                         (FallbackReason::HomeSilent, UpstreamReason::HomeSilent)
                     }
@@ -74,8 +74,9 @@ impl PullIo {
                     }
                 };
                 self.context().metrics.record_fallback(metric_reason);
-                // The account tells the operator where the pull's bytes came from, and why.
-                self.byte_account().record_upstream_reason(account_reason);
+                // The statistics tell the operator where the pull's bytes came from, and why.
+                self.download_stats()
+                    .record_upstream_reason(reported_reason);
             }
             // The node turns all other actions into messages.
             _ => {}
@@ -116,7 +117,7 @@ impl PullIo {
             {
                 let blob = run.handle.blob.clone();
                 let wrong_copy = tokio::task::spawn_blocking(move || WrongCopy::of_blob(&blob));
-                let evidence = Evidence {
+                let evidence = CorruptionEvidence {
                     resume_offset_max: Some(u64::MAX),
                     copies: Vec::from_iter(wrong_copy.await),
                     pull_will_discard_own_copy: true,
@@ -378,14 +379,14 @@ impl PullIo {
         };
         match reply {
             Reply::Registered(response) if !pull.is_geometry_compatible(response.geometry) => {
-                self.byte_account()
+                self.download_stats()
                     .record_upstream_reason(UpstreamReason::OtherPieceSize);
             }
             // This node is to fetch a piece that a neighbour already has.
             Reply::PullPiece(PullPieceResponse::Lease(lease))
                 if pull.downloader.is_offered(lease.pieces.first) =>
             {
-                self.byte_account()
+                self.download_stats()
                     .record_upstream_reason(UpstreamReason::PeersSlow);
             }
             Reply::PullPiece(PullPieceResponse::Wait {

@@ -9,7 +9,7 @@ use tracing::Instrument as _;
 use super::{EventContext, PullIo};
 use crate::pull::error::PullError;
 use crate::pull::integrity::distrust;
-use crate::pull::integrity::wrong_bytes::{self, Evidence};
+use crate::pull::integrity::wrong_bytes::{self, CorruptionEvidence};
 use crate::pull::live::PullSnapshot;
 use crate::pull::{audit, ended};
 
@@ -37,10 +37,10 @@ impl PullIo {
             return;
         }
         let snapshot = self.snapshot(node, outcome.as_ref().err());
-        let account = self.byte_account();
+        let stats = self.download_stats();
         let duration = clock::since(self.status.started_at);
         let names = [snapshot.short_name.clone(), snapshot.name.clone()];
-        let summary = account.summarize(names, snapshot.bytes, duration);
+        let summary = stats.summarize(names, snapshot.bytes, duration);
         let pulls = &self.entry.pulls;
         ended::report(pulls, &self.id().task, summary, outcome, Some(snapshot));
     }
@@ -55,7 +55,7 @@ impl PullIo {
         let [short_name, full_repository] =
             names.unwrap_or_else(|| ["background pull"; 2].map(str::to_owned));
         let image = self.entry.pulls.history.image_of(blob.task());
-        let received = self.pull_handle().download.account.received();
+        let received = self.pull_handle().download.stats.received();
         let this_node =
             piece_log.describe_holder(self.context().node_key.id(), &blob.stored_pieces());
         let neighbours = node
@@ -74,7 +74,7 @@ impl PullIo {
             from_peers: received.from_peers,
             holders: std::iter::once(this_node).chain(neighbours).collect(),
             error: error.map(ToString::to_string),
-            waits: self.byte_account().waits(),
+            waits: self.download_stats().waits(),
             is_slice_of_file: self.pull_handle().is_slice_of_file,
         }
     }
@@ -115,7 +115,7 @@ impl PullIo {
                 wrong_bytes::report_wrong_bytes(
                     &pulls,
                     task,
-                    Evidence::wrong_bytes_sent_up_to(resume_offset_max),
+                    CorruptionEvidence::wrong_bytes_sent_up_to(resume_offset_max),
                 )
                 .await
             };

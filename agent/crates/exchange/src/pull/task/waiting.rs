@@ -18,8 +18,8 @@ impl PullIo {
         };
         if let Some(piece) = self.next_needed_piece(&pull.downloader) {
             let wait = self.cause_of_delay(piece, &pull.downloader, now);
-            // The account has the download's waiting times as well as its byte counts.
-            self.byte_account()
+            // The statistics have the download's waiting times as well as its byte counts.
+            self.download_stats()
                 .record_wait(wait, self.status.started_at, now);
         }
     }

@@ -22,7 +22,7 @@ fn read(cause: Cause, change: impl FnOnce(&mut Interruption)) -> Interruption {
     let mut interruption = Interruption {
         cause,
         stage: Stage::Reading,
-        scope: Scope::Range(Form::Whole),
+        scope: ReadScope::Range(Form::Whole),
         supplier: Supplier::Cache,
         progress: Progress::Delivering,
         is_finished: false,
@@ -37,7 +37,7 @@ fn read(cause: Cause, change: impl FnOnce(&mut Interruption)) -> Interruption {
 }
 
 /// The read has no bytes yet.
-fn opening(cause: Cause, scope: Scope, progress: Progress) -> Interruption {
+fn opening(cause: Cause, scope: ReadScope, progress: Progress) -> Interruption {
     read(cause, |read| {
         read.stage = Stage::Opening;
         read.scope = scope;
@@ -73,7 +73,7 @@ fn assert_steps<const N: usize>(cases: [(&str, Interruption, &[Continuation]); N
 #[test]
 #[rustfmt::skip]
 fn the_upstream_replaces_the_cache_once_the_response_has_begun() {
-    let whole = Scope::Range(Form::Whole);
+    let whole = ReadScope::Range(Form::Whole);
     assert_steps([
         ("a broken disk", read(CacheFailed, |_| {}), &[BYPASS]),
         ("a full disk", read(CacheFull, |_| {}), &[BYPASS, REPLAN]),
@@ -83,11 +83,11 @@ fn the_upstream_replaces_the_cache_once_the_response_has_begun() {
         ("a slow upstream",
             opening(CacheFailed, whole, Progress::HeadersOnly),
             &[BypassCache(times::LONGEST_WAIT)]),
-        ("a later part", opening(CacheFailed, Scope::Task, Progress::BegunByEarlierRead), &[BYPASS]),
-        ("it waits for space", opening(CacheFull, Scope::Task, Progress::BegunByEarlierRead), &[]),
+        ("a later part", opening(CacheFailed, ReadScope::Task, Progress::BegunByEarlierRead), &[BYPASS]),
+        ("it waits for space", opening(CacheFull, ReadScope::Task, Progress::BegunByEarlierRead), &[]),
         ("only once", read(CacheFailed, |read| read.supplier = Supplier::Upstream), &[]),
         ("a slow disk", read(Truncated, |_| {}), &[Parts]),
-        ("at the successor", read(Truncated, |read| read.scope = Scope::Predecessor), &[Parts]),
+        ("at the successor", read(Truncated, |read| read.scope = ReadScope::Predecessor), &[Parts]),
     ]);
 }
 
@@ -100,8 +100,8 @@ fn the_successor_continues_one_task_after_a_hot_restart() {
         ("no successor", read(Stopping, |_| {}), &[]),
         ("a blob", restarted(Stopping, |_| {}), &AFTER_RESTART),
         ("a closed cache", restarted(CacheFailed, |_| {}), &AFTER_RESTART),
-        ("a part", restarted(Stopping, of(Scope::Task)), &AFTER_RESTART),
-        ("its file keeps the digest here", restarted(Stopping, of(Scope::Range(Form::Parts))), &[]),
+        ("a part", restarted(Stopping, of(ReadScope::Task)), &AFTER_RESTART),
+        ("its file keeps the digest here", restarted(Stopping, of(ReadScope::Range(Form::Parts))), &[]),
         ("a slow disk", restarted(Stopping, |read| read.is_stream_only = true),
             &AFTER_RESTART[1..]),
         ("a second restart", restarted(Stopping, at(Supplier::Successor)), &AFTER_RESTART),
@@ -109,7 +109,7 @@ fn the_successor_continues_one_task_after_a_hot_restart() {
         ("the upstream fails", restarted(Unavailable, at(Supplier::Upstream)), &[REPLAN]),
         ("the last resort has failed",
             restarted(Unavailable, |read| read.tried = vec![Successor(None)]), &[REPLAN]),
-        ("the predecessor decides", restarted(Stopping, of(Scope::Predecessor)), &[]),
+        ("the predecessor decides", restarted(Stopping, of(ReadScope::Predecessor)), &[]),
         ("a failed refresh",
             restarted(Unavailable, |read| read.stage = Stage::ComparingWithUpstream), &[REPLAN]),
     ]);
@@ -121,10 +121,10 @@ fn only_an_unfinished_range_changes_its_form() {
     assert_steps([
         ("an outage", read(Unavailable, |_| {}), &[REPLAN]),
         ("after the last byte", read(Unavailable, |read| read.is_finished = true), &[]),
-        ("a part", read(Unavailable, |read| read.scope = Scope::Task), &[]),
+        ("a part", read(Unavailable, |read| read.scope = ReadScope::Task), &[]),
         ("a blob without ranges", read(UpstreamIgnoresRanges, |_| {}), &[]),
         ("an excerpt without ranges",
-            read(UpstreamIgnoresRanges, |read| read.scope = Scope::Range(Form::Excerpt)),
+            read(UpstreamIgnoresRanges, |read| read.scope = ReadScope::Range(Form::Excerpt)),
             &[OtherForm(Failure::UpstreamIgnoresRanges)]),
         ("a refusal", read(Other, |_| {}), &[]),
     ]);
@@ -133,15 +133,15 @@ fn only_an_unfinished_range_changes_its_form() {
 #[test]
 #[rustfmt::skip]
 fn wrong_bytes_are_reported_and_never_continued() {
-    let whole = Scope::Range(Form::Whole);
+    let whole = ReadScope::Range(Form::Whole);
     assert_steps([
         ("a blob", read(WrongBytes, |_| {}), &[ReportWrongBytes]),
         ("at its end", read(WrongBytes, |read| read.is_finished = true), &[ReportWrongBytes]),
         ("after a restart", restarted(WrongBytes, |_| {}), &[ReportWrongBytes]),
         ("a signed request", signed(WrongBytes, |_| {}), &[ReportWrongBytes]),
         ("none was sent", opening(WrongBytes, whole, Progress::NotBegun), &[]),
-        ("an excerpt", read(WrongBytes, |read| read.scope = Scope::Range(Form::Excerpt)), &[]),
-        ("a part", restarted(WrongBytes, |read| read.scope = Scope::Task), &[]),
+        ("an excerpt", read(WrongBytes, |read| read.scope = ReadScope::Range(Form::Excerpt)), &[]),
+        ("a part", restarted(WrongBytes, |read| read.scope = ReadScope::Task), &[]),
     ]);
 }
 
