@@ -166,15 +166,15 @@ impl AdminState {
                 .filter(|_| is_selected(name))
                 .map(std::time::Duration::from_millis)
         };
-        let is_hot_restart_in_progress = self
+        let is_successor_awaited = self
             .member_reports
             .as_ref()
-            .is_some_and(|reports| reports.is_hot_restart_in_progress());
+            .is_some_and(|reports| reports.is_successor_awaited());
         // This node's list of members may be incomplete while it starts, stops or is isolated, and
         // during a member's hot restart.
         let knows_all_members = self.readiness.is_ready()
             && !self.stop_clients.is_cancelled()
-            && !is_hot_restart_in_progress
+            && !is_successor_awaited
             && !self.tracker.is_isolated();
         let is_config_applied = values("config").all(|hash| self.hold.has_applied_config(hash));
         // `commander` sends the query to the peers.

@@ -145,8 +145,8 @@ fn outage_cell(forecast: &OutageForecast) -> String {
     text
 }
 
-/// Returns a legend that explains each term in the column "IN AN OUTAGE" once, and also a count of
-/// 0 in "NODES".
+/// Returns a legend that explains the less obvious terms in the column "IN AN OUTAGE", and also a
+/// count of 0 in "NODES".
 fn legend(images: &[ListedImage]) -> Vec<String> {
     let mut by_term = BTreeMap::new();
     for ListedImage { outage, nodes, .. } in images {

@@ -34,8 +34,8 @@
 //!   `arriving` streams the upstream's bytes to readers before their piece is stored.
 //! - `clients` chooses the client whose URL and credentials the pull fetches with. `piece_ranges`
 //!   converts between byte ranges and pieces.
-//! - `account` counts a pull's bytes, `ended` logs and traces the totals, and `error` lists the
-//!   reasons for a failure.
+//! - `download_stats` counts a pull's bytes, `ended` logs and traces the totals, and `error` lists
+//!   the reasons for a failure.
 //! - `waits` lists what a pull can spend its time waiting for.
 //! - `live` describes a running pull for the status pages, `history` records finished pulls, and
 //!   `names` maps blobs to images.
@@ -60,11 +60,11 @@
 pub mod repair;
 pub mod task;
 
-mod account;
 mod arriving;
 mod audit;
 mod by_digest;
 mod clients;
+mod download_stats;
 mod ended;
 mod error;
 mod excerpt;
@@ -105,8 +105,8 @@ mod uncached;
 mod waits;
 mod withhold;
 
-pub use self::account::{EndedPull, ReceivedBytes};
 pub use self::by_digest::is_per_upstream_copy_of;
+pub use self::download_stats::{EndedPull, ReceivedBytes};
 pub use self::error::PullError;
 pub use self::held_files::HeldDownload;
 pub(crate) use self::integrity::wrong_bytes::handle_damage_notice;

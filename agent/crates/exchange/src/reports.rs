@@ -145,8 +145,8 @@ impl MemberReports {
 
     /// Returns whether any member may be in the middle of a hot restart.
     #[must_use]
-    pub fn is_hot_restart_in_progress(&self) -> bool {
-        self.updated_departures().is_hot_restart_in_progress()
+    pub fn is_successor_awaited(&self) -> bool {
+        self.updated_departures().is_successor_awaited()
     }
 
     /// Waits until no successor is expected, but at most for `SUCCESSOR_WAIT_MAX`. Returns the

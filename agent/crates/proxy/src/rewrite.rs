@@ -22,7 +22,7 @@ use serde_json::Value;
 use crate::body::{self, ResponseBody};
 
 /// Only this many bytes of an entry are buffered and edited. The rest of the entry passes
-/// unchanged. Most entries are shorter than 2 KiB.
+/// unchanged. A longer JSON entry is not edited at all. Most entries are shorter than 2 KiB.
 const ENTRY_BYTES_MAX: usize = 64 * 1024;
 
 /// The limit on the input bytes that are rewritten into one frame of the response body, if the

@@ -83,8 +83,8 @@ impl Upstream {
             ranges
         )));
         // The first caller starts its attempt here. All others wait, because a registry may lock
-        // out a user who repeats a wrong password. If the first attempt is refused, they send no
-        // request.
+        // out a user who repeats a wrong password. If the first attempt is refused in time, they
+        // send no request.
         refresh
             .first_attempt
             .get_or_init(|| timeout(FIRST_ATTEMPT_TIMEOUT, &mut attempt).map(drop))

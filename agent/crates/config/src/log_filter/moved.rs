@@ -24,6 +24,10 @@ const MOVED: &[(&str, &str)] = &[
         "darter_discovery::dns::lookup",
     ),
     (
+        "darter_exchange::pull::account",
+        "darter_exchange::pull::download_stats",
+    ),
+    (
         "darter_exchange::pull::borrow",
         "darter_exchange::pull::runtime_blobs",
     ),

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use darter_tracker::TaskId;
 
-use super::account::{EndedPull, ReceivedBytes};
+use super::download_stats::{EndedPull, ReceivedBytes};
 use super::error::PullError;
 use super::excerpt::is_excerpt;
 use super::live::PullSnapshot;

@@ -134,7 +134,7 @@ impl PlannedRange {
 
     /// Tells the modules `by_digest` and `prefetch` that the range is about to be read in the
     /// current form.
-    pub(super) fn record_opening(&self) {
+    pub(super) fn notify_digest_list_and_prefetch(&self) {
         let RequestedBlob { pulls, request } = &self.blob;
         // Operators find and remove tasks by digest. The IDs of parts and excerpts do not show the
         // digest, so the module `by_digest` lists the blobs that are read in those forms.

@@ -7,7 +7,7 @@ use darter_common::lock::lock;
 use darter_common::table::LruTable;
 use darter_tracker::TaskId;
 
-use super::account::{EndedPull, ReceivedBytes};
+use super::download_stats::{EndedPull, ReceivedBytes};
 use super::live::PullSnapshot;
 use super::names::TaskNames;
 

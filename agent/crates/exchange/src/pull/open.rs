@@ -9,8 +9,8 @@ use darter_tracker::TaskId;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-use super::account::Download;
 use super::clients::PullClient;
+use super::download_stats::Download;
 use super::error::PullError;
 use super::excerpt::is_excerpt;
 use super::piece_ranges::has_range;

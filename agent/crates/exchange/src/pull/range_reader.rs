@@ -27,7 +27,7 @@ use futures_util::future::BoxFuture;
 use futures_util::{FutureExt as _, StreamExt as _, TryFutureExt as _, TryStreamExt as _, stream};
 use tokio::time::{Instant, sleep_until, timeout};
 
-use super::account::Download;
+use super::download_stats::Download;
 use super::error::PullError;
 use super::forms::PlannedRange;
 use super::integrity::wrong_bytes::{self, CorruptionEvidence};
@@ -250,7 +250,7 @@ impl RangeReader {
         let pulls = self.pulls.clone();
         let task = self.read.task();
         if let Consumer::Client(range) = &self.consumer {
-            range.record_opening();
+            range.notify_digest_list_and_prefetch();
         }
         self.opened_at = Instant::now();
         self.supplier = Supplier::Cache;

@@ -18,7 +18,7 @@ use darter_tracker::{Bitmap, NodeId, TaskId};
 use futures_util::future::{BoxFuture, Shared};
 use tokio::sync::OnceCell;
 
-use super::account::{Download, ReceivedBytes};
+use super::download_stats::{Download, ReceivedBytes};
 use super::excerpt;
 use super::request::ClientIdentity;
 use super::segments::readers::UpstreamReads;

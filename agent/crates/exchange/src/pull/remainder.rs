@@ -15,7 +15,7 @@ use futures_util::future::BoxFuture;
 use futures_util::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};
 use tokio_util::task::AbortOnDropHandle;
 
-use super::account::Download;
+use super::download_stats::Download;
 use super::error::PullError;
 use super::pulls::Pulls;
 use super::request::BlobStream;

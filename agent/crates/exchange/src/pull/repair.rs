@@ -15,7 +15,7 @@ use darter_common::rate::RateLimit;
 use darter_tracker::TaskId;
 use tokio::time::sleep;
 
-use super::account::Download;
+use super::download_stats::Download;
 use super::error::PullError;
 use super::prefetch::{BackgroundPullGuard, PULLS_MAX_FOR_BACKGROUND};
 use super::pulls::Pulls;

@@ -24,9 +24,9 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 
-use super::account::Download;
 use super::arriving::ArrivingPieces;
 use super::clients::PullClient;
+use super::download_stats::Download;
 use super::error::PullError;
 use super::excerpt::is_excerpt;
 use super::live::{PieceLog, PullSnapshot};

@@ -33,7 +33,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use self::readers::UpstreamRead;
 use self::source::UpstreamClaim;
-use super::account::{Download, UpstreamReason};
+use super::download_stats::{Download, UpstreamReason};
 use super::error::PullError;
 use super::pulls::Pulls;
 use super::request::BlobStream;

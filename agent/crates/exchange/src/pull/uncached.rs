@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use futures_util::{StreamExt as _, stream};
 
-use super::account::Download;
+use super::download_stats::Download;
 use super::error::PullError;
 use super::pulls::Pulls;
 use super::request::{BlobRequest, BlobStream};

@@ -72,7 +72,7 @@ impl Departures {
 
     /// Returns whether a successor is expected, or has joined too recently to have announced its
     /// tasks.
-    pub(super) fn is_hot_restart_in_progress(&self) -> bool {
+    pub(super) fn is_successor_awaited(&self) -> bool {
         self.successor_joined_at
             .is_some_and(|joined_at| joined_at.elapsed() < ANNOUNCE_TIME)
             || self

@@ -22,7 +22,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::{part_end, part_id, part_start, parts_of};
-use crate::pull::account::Download;
+use crate::pull::download_stats::Download;
 use crate::pull::error::PullError;
 use crate::pull::file_digest::{CachedPart, FileDigestVerifier};
 use crate::pull::integrity::distrust;

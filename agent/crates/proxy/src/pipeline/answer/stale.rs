@@ -77,7 +77,7 @@ impl StaleResponder<'_> {
             let is_any_member_restarting = || {
                 self.member_reports
                     .get()
-                    .is_some_and(|reports| reports.is_hot_restart_in_progress())
+                    .is_some_and(|reports| reports.is_successor_awaited())
             };
             if candidates.iter().all(does_not_wait)
                 || !is_any_member_restarting()
