@@ -35,7 +35,8 @@ pub struct OtherCopy {
 
 /// The copies of blobs, on this node and its peers.
 pub struct BlobCopies<'a> {
-    pub(crate) content_store: &'a NodeBlobs,
+    /// The blobs in this node's cache and in its runtime's content store.
+    pub(crate) node_blobs: &'a NodeBlobs,
     pub(crate) facts: &'a FactStore,
     pub(crate) pulls: &'a Arc<Pulls>,
 }
@@ -44,14 +45,14 @@ impl BlobCopies<'_> {
     /// Returns whether this node has at least one piece of a task.
     #[must_use]
     pub fn has_any_piece(&self, task: TaskId) -> bool {
-        self.content_store.has_any_piece(task)
+        self.node_blobs.has_any_piece(task)
     }
 
     /// Returns whether this node's cache has every piece of a task. The task's digest may not have
     /// been checked yet.
     #[must_use]
     pub fn is_complete(&self, task: TaskId, length: u64) -> bool {
-        self.content_store.is_complete(task, length)
+        self.node_blobs.is_complete(task, length)
     }
 
     /// Returns the copies of a blob or manifest that come from anywhere but `repository`. They are
@@ -67,13 +68,13 @@ impl BlobCopies<'_> {
         // Trusted registries and the runtime's blobs use the task that the digest alone names.
         let digest_only_task = content.digest_only_task();
         // Unlike `is_complete`, `has_all` also looks in the runtime's store.
-        let has_digest_only_task = self.content_store.has_all(&[content]).await;
+        let has_digest_only_task = self.node_blobs.has_all(&[content]).await;
         let mut copies = Vec::new();
         let mut add = |task: TaskId, is_from_same_registry: bool| {
             let is_complete_locally = if task == digest_only_task {
                 has_digest_only_task
             } else {
-                self.content_store.is_complete(task, content.length)
+                self.node_blobs.is_complete(task, content.length)
             };
             let copy = OtherCopy {
                 task,
@@ -157,7 +158,7 @@ impl BlobCopies<'_> {
         // returns `None` only for a SHA-512 digest.
         if let Some(task) = possession::repository_task(repository, top_manifest.digest) {
             let entries = self
-                .content_store
+                .node_blobs
                 .manifest_entries(task, top_manifest)
                 .await
                 .into_iter()
@@ -178,13 +179,13 @@ impl BlobCopies<'_> {
 
     /// Reads a manifest that is complete on this node.
     pub async fn read_manifest(&self, task: TaskId, length: u64) -> Option<Vec<u8>> {
-        self.content_store.read_cached(task, length).await
+        self.node_blobs.read_cached(task, length).await
     }
 
     /// Returns whether this node has a task and has checked its digest. The task is first fetched
     /// from peers if necessary.
     pub async fn fetch_and_verify(&self, task: TaskId, length: u64) -> bool {
-        self.content_store.is_verified(task, length)
+        self.node_blobs.is_verified(task, length)
             || self.pulls.fetch_from_peers(task, length).await == Ok(true)
     }
 
@@ -208,7 +209,7 @@ impl BlobCopies<'_> {
         length: u64,
         range: Range<u64>,
     ) -> Option<(TaskId, BlobStream)> {
-        tasks.sort_by_key(|task| !self.content_store.is_verified(*task, length));
+        tasks.sort_by_key(|task| !self.node_blobs.is_verified(*task, length));
         let (last, others) = tasks.split_last()?;
         // The tasks are tried one at a time, because each pull reserves space for the whole blob.
         for &task in others {

@@ -211,7 +211,7 @@ impl Images {
     #[must_use]
     pub fn blob_copies(&self) -> BlobCopies<'_> {
         BlobCopies {
-            content_store: &self.inventory.content,
+            node_blobs: &self.inventory.content,
             facts: self.facts(),
             pulls: &self.pulls,
         }

@@ -26,7 +26,7 @@ pub(super) fn parse_toml(
 pub(super) fn parse_yaml(path: &Path, text: &str) -> anyhow::Result<serde_json::Value> {
     if text
         .lines()
-        .all(|line| line.trim().is_empty() || line.starts_with('#'))
+        .all(|line| line.trim().is_empty() || line.trim_start().starts_with('#'))
     {
         return Ok(serde_json::Value::Null);
     }

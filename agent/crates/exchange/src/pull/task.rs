@@ -313,7 +313,7 @@ impl PullIo {
             }
             PullEvent::RunAwaitsHeaders(run) => {
                 // The upstream has not responded to the run's request yet. The probes show whether
-                // it responds to the URL and headers of another of the pull's clients.
+                // it responds to the URL and headers of each of the pull's clients.
                 self.probe_upstream_per_client(run, node, now);
                 node.with_downloader(task, now, |downloader| {
                     downloader.handle_upstream_preparing(run, now)

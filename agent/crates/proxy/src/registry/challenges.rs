@@ -59,7 +59,10 @@ pub(crate) struct Challenges {
 /// Returns whether a request is one that a client may send before it has signed in: a read of
 /// the root (`/v2/`) or of a repository's content, without `Authorization`. A request from which
 /// the agent has removed the client's credentials does not count.
-pub(super) fn is_read_before_sign_in(client_request: &ClientRequest, path: &RegistryPath) -> bool {
+pub(super) fn is_unauthenticated_read_request(
+    client_request: &ClientRequest,
+    path: &RegistryPath,
+) -> bool {
     let is_read_without_authorization = client_request.is_read()
         && !client_request.upstream_request.has_authorization()
         && !client_request.withholds_client_credentials();
@@ -69,7 +72,7 @@ pub(super) fn is_read_before_sign_in(client_request: &ClientRequest, path: &Regi
 }
 
 /// Returns the key of the request's repository and the key of the registry's root, if the request
-/// [`is_read_before_sign_in`].
+/// [`is_unauthenticated_read_request`].
 fn keys(client_request: &ClientRequest, path: &RegistryPath) -> Option<[ChallengeKey; 2]> {
     let key = |name: &str| {
         let credential_hash = client_request.upstream_request.credential_hash();
@@ -80,7 +83,7 @@ fn keys(client_request: &ClientRequest, path: &RegistryPath) -> Option<[Challeng
             credential_hash,
         )
     };
-    is_read_before_sign_in(client_request, path).then(|| [key(&path.name), key("")])
+    is_unauthenticated_read_request(client_request, path).then(|| [key(&path.name), key("")])
 }
 
 impl Challenges {

@@ -27,7 +27,7 @@ use http::{HeaderMap, HeaderValue, Response, StatusCode, Uri};
 use regex::Regex;
 use tokio::time::{Instant, timeout};
 
-use super::challenges::is_read_before_sign_in;
+use super::challenges::is_unauthenticated_read_request;
 use super::request::RegistryRequest;
 use crate::adapter::Adapter as _;
 use crate::authorize::headers::API_VERSION_HEADER;
@@ -321,7 +321,9 @@ async fn challenges_for_root(
     policy: WhenRegistryDown,
 ) -> Option<Vec<HeaderValue>> {
     let client_request = request.client_request;
-    if policy == WhenRegistryDown::Deny || !is_read_before_sign_in(client_request, request.path) {
+    if policy == WhenRegistryDown::Deny
+        || !is_unauthenticated_read_request(client_request, request.path)
+    {
         return None;
     }
     let challenges = match request
@@ -354,9 +356,9 @@ async fn challenges_for_root(
             })
         }
     };
-    // The policy `allow` serves any client, and any client can answer a Bearer challenge of the
-    // agent. That challenge leads to a substitute token, which still works once the registry is
-    // back.
+    // The policy `allow` serves any client, so the client gets the agent's Bearer challenge. That
+    // challenge leads to a substitute token, which still works once the registry is back. A client
+    // that cannot use the agent's realm gets no challenge.
     if policy == WhenRegistryDown::Allow && !challenges.is_empty() {
         return Some(Vec::from_iter(generate_challenge(
             request,
@@ -388,7 +390,9 @@ async fn challenges_for_repository(
     let outage_grants = request.outage_grants();
     // Only the policy `seen`, which serves credentials that the registry has accepted before, lets
     // credentials decide whether a client is served.
-    if policy != WhenRegistryDown::Seen || !is_read_before_sign_in(client_request, request.path) {
+    if policy != WhenRegistryDown::Seen
+        || !is_unauthenticated_read_request(client_request, request.path)
+    {
         return None;
     }
     let schemes = [SignInScheme::Bearer, SignInScheme::Basic];
@@ -419,7 +423,7 @@ async fn challenges_for_repository(
         .or_else(generated)
 }
 
-/// Generates a challenge, for a node that has not seen the registry's own challenges.
+/// Generates a challenge in place of the registry's own.
 fn generate_challenge(request: &RegistryRequest<'_>, scheme: SignInScheme) -> Option<HeaderValue> {
     let service = request.client_request.named_server.authority();
     let text = match scheme {
