@@ -45,6 +45,8 @@ pub(super) struct ConfigFile {
     document: Document<String>,
     /// Whether the host's containerd is known to be 1.x, which ignores [`PLUGIN_V3`].
     is_for_containerd_1: bool,
+    /// Whether a later file replaces this file's settings for the plugin. Its other settings apply.
+    are_plugin_settings_replaced: bool,
 }
 
 /// All files that containerd reads at startup. Later files take precedence.
@@ -89,6 +91,7 @@ impl ContainerdSettings {
                 text,
                 document,
                 is_for_containerd_1: false,
+                are_plugin_settings_replaced: false,
             });
         }
         Ok(Self {
@@ -106,6 +109,7 @@ impl ContainerdSettings {
             text,
             document,
             is_for_containerd_1: false,
+            are_plugin_settings_replaced: false,
         });
         self.dump = dump.ok().filter(|dump| dump.registry().is_some());
         self
@@ -122,19 +126,10 @@ impl ContainerdSettings {
             .files
             .iter()
             .rposition(|file| file.plugin_settings().is_some());
-        let applies = |(index, file): &(usize, ConfigFile)| {
-            Some(*index) == last_configuring_index || file.plugin_settings().is_none()
-        };
-        Self {
-            files: self
-                .files
-                .into_iter()
-                .enumerate()
-                .filter(applies)
-                .map(|(_, file)| file)
-                .collect(),
-            dump: self.dump,
+        for file in &mut self.files[..last_configuring_index.unwrap_or(0)] {
+            file.are_plugin_settings_replaced = true;
         }
+        self
     }
 
     /// Returns the directory of containerd's data, if a file sets it.
@@ -332,6 +327,7 @@ impl ContainerdSettings {
                 text: String::new(),
                 path: PathBuf::new(),
                 is_for_containerd_1: file.is_for_containerd_1,
+                are_plugin_settings_replaced: false,
             };
             let config_path = edited
                 .registry()
@@ -412,6 +408,9 @@ impl ConfigFile {
 
     /// Returns the file's settings for the plugin that `registry_plugin_name` names.
     fn plugin_settings(&self) -> Option<&Item> {
+        if self.are_plugin_settings_replaced {
+            return None;
+        }
         self.document
             .get("plugins")?
             .get(self.registry_plugin_name())

@@ -167,7 +167,7 @@ fn an_import_can_override_the_main_file() {
     fs::create_dir_all(folder.path().join("etc/containerd")).unwrap();
     fs::write(
         folder.path().join("etc/containerd/config.toml"),
-        format!("{cri}.registry]\nconfig_path = '/c'\n"),
+        format!("root = '/data'\n{cri}.registry]\nconfig_path = '/c'\n"),
     )
     .unwrap();
     fs::write(
@@ -184,6 +184,7 @@ fn an_import_can_override_the_main_file() {
     );
     let settings = read().with_containerd_1_merging();
     assert_eq!(settings.config_path(), None);
+    assert_eq!(settings.data_dir(), Some("/data"));
     assert!(
         settings
             .change_for_config_path(Path::new(MAIN_CONFIG_FILE), CERTS_DIR)
