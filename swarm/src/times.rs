@@ -28,8 +28,8 @@ pub const SIGN_OF_LIFE: Duration = Duration::from_millis(300);
 
 /// A member counts as silent after sending nothing for this long, not even an acknowledgement,
 /// while it owes a response. The requests to it then go to other members. A timeout for a whole
-/// piece could not be this short: if four pieces share a working 20 Mb/s link, each takes a second
-/// or more.
+/// piece could not be this short: if four pieces of 1 MiB share a working 20 Mb/s link, each takes
+/// a second or more.
 pub const SILENCE: Duration = Duration::from_millis(500);
 
 /// The initial backoff after a member fails. It doubles with each consecutive failure. It is

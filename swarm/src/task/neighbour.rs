@@ -134,8 +134,9 @@ impl Neighbour {
         self.backoff_until = self.backoff_until.max(Some(until));
     }
 
-    /// Whether the peer can be dropped from the downloader's neighbours at no cost: it has no
-    /// session, no pending request and no useful piece. `own_pieces` are those that this node has.
+    /// Whether the peer can be dropped from the downloader's neighbours: it has no session and no
+    /// pending request, and it is backed off or has no useful piece. `own_pieces` are those that
+    /// this node has.
     pub(super) fn is_evictable(&self, own_pieces: &Bitmap, now: Instant) -> bool {
         let is_useful = !self.is_backed_off(now)
             && self.offered.iter().any(|piece| !own_pieces.contains(piece));

@@ -147,9 +147,9 @@ pub(crate) struct StoreContext {
     pub(crate) deleted_open_file_space: DeletedOpenFileSpace,
     /// The number of blobs that were not stored because the disk was too slow.
     pub(crate) slow_disk_dropped_blob_count: AtomicU64,
-    /// Says which new blobs may be dropped instead of written. Until this rule is set, no blob
-    /// counts as redundant.
-    pub(crate) redundancy_rule: OnceLock<RedundancyRule>,
+    /// Says whether enough other nodes store a blob. Such a blob is *redundant*, and may be dropped
+    /// instead of written. Until this is set, no blob counts as redundant.
+    pub(crate) is_stored_by_enough_peers: OnceLock<TaskPredicate>,
     /// Held while a `writeback` job writes and syncs its blob, so that only one does so at a time.
     pub(crate) write_and_sync_lock: tokio::sync::Mutex<()>,
     /// The work that [`Store::close`] waits for: jobs on blocking threads, and the `writeback`
@@ -207,5 +207,5 @@ impl StoreContext {
     }
 }
 
-/// Returns whether a blob is redundant, which means that enough other nodes store it.
-pub(crate) type RedundancyRule = Box<dyn Fn(&TaskId) -> bool + Send + Sync>;
+/// A test of a task that the store's user supplies.
+pub(crate) type TaskPredicate = Box<dyn Fn(&TaskId) -> bool + Send + Sync>;

@@ -94,7 +94,7 @@ use darter_tracker::{Bitmap, Geometry, TaskId};
 use tokio::sync::broadcast;
 use tokio_util::task::TaskTracker;
 
-pub use self::blob::{Blob, BlobVersion};
+pub use self::blob::{Blob, PieceDigestsVersion};
 pub use self::buffers::{Buffer, BufferPool};
 pub use self::error::StoreError;
 pub use self::evict::{DiskSpace, RELAY_ALLOWANCE_BYTES};
@@ -105,7 +105,7 @@ pub use self::read::BlobReader;
 pub use self::runtime_blobs::RuntimeBlob;
 pub use self::saved::SavedFile;
 pub use self::state::{BlobProgress, BlobStatus};
-pub use self::stream_only::TruncatedBlobExit;
+pub use self::stream_only::TruncatedReadPosition;
 pub use self::verify::HashedBytes;
 
 use self::directory::{CacheArea, CacheDirectory};
@@ -172,7 +172,7 @@ impl Store {
                 released_reservation_bytes: AtomicU64::new(0),
                 deleted_open_file_space: closing::DeletedOpenFileSpace::default(),
                 slow_disk_dropped_blob_count: AtomicU64::default(),
-                redundancy_rule: OnceLock::new(),
+                is_stored_by_enough_peers: OnceLock::new(),
                 write_and_sync_lock: tokio::sync::Mutex::default(),
                 jobs: TaskTracker::new(),
                 stopping: AtomicBool::new(false),

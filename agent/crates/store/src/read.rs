@@ -28,7 +28,7 @@ use super::error::StoreError;
 use super::partial::BlobFiles;
 use super::publish;
 use super::state::BlobProgress;
-use super::stream_only::TruncatedBlobExit;
+use super::stream_only::TruncatedReadPosition;
 use super::verify::{self, VerifiedRange};
 
 /// Limit on the chunks that blocking threads read from disk at a time. Further readers wait.
@@ -124,7 +124,7 @@ impl BlobReader {
     ///
     /// A truncation is no longer in effect once the blob has completed anyway, or a caller has
     /// required that it stay in the cache.
-    pub async fn end_early_if_truncated(&mut self) -> Option<TruncatedBlobExit> {
+    pub async fn end_early_if_truncated(&mut self) -> Option<TruncatedReadPosition> {
         if !self.reaches_end() || self.offset == self.end || !self.unverified_chunks.is_empty() {
             return None;
         }
@@ -141,7 +141,7 @@ impl BlobReader {
             .blob
             .with_state(|state| state.is_truncation_in_effect())
         {
-            TruncatedBlobExit {
+            TruncatedReadPosition {
                 offset,
                 hasher: None,
             }

@@ -65,7 +65,7 @@ impl Drop for UpstreamWriteDelay<'_> {
 }
 
 /// The position at which a reader leaves a truncated blob.
-pub struct TruncatedBlobExit {
+pub struct TruncatedReadPosition {
     /// The offset of the first byte that the reader does not get from this blob.
     pub offset: u64,
     /// The state of the blob's hash at that offset, if the reader began at the start of the blob.
@@ -182,7 +182,7 @@ impl Blob {
         &self,
         offset: u64,
         lost_piece_count_at_start: u64,
-    ) -> Option<TruncatedBlobExit> {
+    ) -> Option<TruncatedReadPosition> {
         for _ in 0..HASH_POLLS_MAX {
             let hash_position = |state: &mut BlobState| {
                 let has_lost_piece = state.lost_piece_count() != lost_piece_count_at_start;
@@ -193,7 +193,7 @@ impl Blob {
                 (next_piece, _) if !self.geometry.contains(next_piece) => break,
                 (next_piece, hasher @ Some(_)) if self.geometry.offset(next_piece) >= offset => {
                     let offset = self.geometry.offset(next_piece);
-                    return Some(TruncatedBlobExit { offset, hasher });
+                    return Some(TruncatedReadPosition { offset, hasher });
                 }
                 _ => sleep(HASH_POLL_INTERVAL).await,
             }

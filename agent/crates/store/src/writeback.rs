@@ -276,9 +276,9 @@ impl WritebackJob {
         if !is_quiet && since_last_piece < write_delay.saturating_mul(WRITE_DELAYS_MAX) {
             return WritebackStep::Wait;
         }
-        let redundancy_rule = context.redundancy_rule.get();
-        let is_redundant =
-            may_skip_write && redundancy_rule.is_some_and(|is_redundant| is_redundant(blob.task()));
+        let is_stored_by_enough_peers = context.is_stored_by_enough_peers.get();
+        let is_redundant = may_skip_write
+            && is_stored_by_enough_peers.is_some_and(|is_redundant| is_redundant(blob.task()));
         if !is_redundant {
             WritebackStep::Write
         } else if idle_time >= write_delay {
@@ -472,7 +472,7 @@ impl Store {
         is_redundant: impl Fn(&TaskId) -> bool + Send + Sync + 'static,
     ) {
         self.context
-            .redundancy_rule
+            .is_stored_by_enough_peers
             .get_or_init(|| Box::new(is_redundant));
     }
 

@@ -9,7 +9,8 @@
 //!    client's credentials: at the target of a redirect, and at a pull-through cache in front of
 //!    the registry that the client has named.
 //!
-//! A *read* is a GET or HEAD. An *account* is the agent's record for one registry and one set of
+//! A *read* is a GET or HEAD. A *password* stands for the whole `Authorization: Basic` value, which
+//! includes the user name. An *account* is the agent's record for one registry and one set of
 //! credentials. A *session* is a sign-in session: it has the `Authorization` that one repository
 //! has last accepted for one set of credentials.
 //!

@@ -17,7 +17,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use darter_store::verify::BlobHasher;
-use darter_store::{Blob, BlobVersion, PieceMidstates};
+use darter_store::{Blob, PieceDigestsVersion, PieceMidstates};
 use darter_tracker::{Digest, PieceIndex};
 use tokio::task::JoinHandle;
 
@@ -35,7 +35,7 @@ pub(super) struct CachedPart {
     blob: Arc<Blob>,
     /// The store's version of `blob` before the client read any of it. The digests of the part's
     /// pieces do not change while its version stays the same.
-    version: BlobVersion,
+    version: PieceDigestsVersion,
     /// The piece that the client is reading.
     piece: PieceIndex,
     /// The chunks of that piece that the client has got, and their total length.

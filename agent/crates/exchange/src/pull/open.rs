@@ -4,7 +4,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use darter_common::sizes::LIMIT_REACHED_LOG_TARGET;
-use darter_store::{Blob, TruncatedBlobExit};
+use darter_store::{Blob, TruncatedReadPosition};
 use darter_tracker::TaskId;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
@@ -29,7 +29,7 @@ const JOIN_ATTEMPTS: usize = 3;
 /// needed to read the rest in *parts*, which are large slices of the blob with a task each.
 pub(super) struct TruncationWatch {
     /// If the stream ends early, receives its last position and the state of the blob's hash there.
-    pub(super) early_end: oneshot::Receiver<TruncatedBlobExit>,
+    pub(super) early_end: oneshot::Receiver<TruncatedReadPosition>,
     /// The byte counts of the blob's download. The download of the parts continues from them.
     pub(super) download: Arc<Download>,
     /// When the stream was opened, for the duration in the log's summary of the download.

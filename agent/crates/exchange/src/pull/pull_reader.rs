@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use darter_common::lock::lock;
-use darter_store::{Blob, BlobReader, StoreError, TruncatedBlobExit};
+use darter_store::{Blob, BlobReader, StoreError, TruncatedReadPosition};
 use darter_swarm::retry::HEADERS_DELAY_MAX;
 use darter_swarm::task::ReaderId;
 use darter_swarm::times;
@@ -74,7 +74,7 @@ pub(super) struct PullReader {
     may_every_read_fail_early: bool,
     /// If this is set, the stream ends early, without an error, when the cache truncates the blob
     /// because of a slow disk. The channel then receives the offset at which the stream ends.
-    early_end: Option<oneshot::Sender<TruncatedBlobExit>>,
+    early_end: Option<oneshot::Sender<TruncatedReadPosition>>,
 }
 
 impl PullReader {
@@ -131,7 +131,9 @@ impl PullReader {
 
     /// Lets the stream end early if the cache truncates the blob. The returned channel then
     /// receives the offset at which it ends.
-    pub(super) fn allow_early_end_if_truncated(&mut self) -> oneshot::Receiver<TruncatedBlobExit> {
+    pub(super) fn allow_early_end_if_truncated(
+        &mut self,
+    ) -> oneshot::Receiver<TruncatedReadPosition> {
         let (sender, receiver) = oneshot::channel();
         self.early_end = Some(sender);
         receiver

@@ -22,9 +22,9 @@ const SIGNERS_MAX: usize = 256;
 /// client's default range size of 8 MiB.
 const SIGNER_SLOTS: usize = 16;
 
-/// The limit on the ranges of all signers that are pulled at a time. A range that is its signer's
-/// only one does not count. The limit per signer is not enough, because with temporary credentials
-/// every process is a signer of its own.
+/// The limit on the ranges of all signers that are pulled at a time. A range that was its signer's
+/// only one when it started does not count. The limit per signer is not enough, because with
+/// temporary credentials every process is a signer of its own.
 const NODE_SLOTS: usize = 3 * SIGNER_SLOTS;
 
 /// The longest time that a range occupies its slot, so that a client that stops reading blocks
