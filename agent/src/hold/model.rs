@@ -55,7 +55,7 @@ impl ModelFetch<'_> {
             folder::store_hub_documents(context, entry_name, self.model.take_documents()).await?;
         // In the background, the proxy has also cached each file that is too short for the swarm.
         // This has the agent serve those files from the folder instead, and drop the cache's
-        // copies.
+        // copies. `HashCheck::Needed` has a file compared with its saved hash before it is served.
         for file in &record.files {
             super::download::start_serving_from_file(context, file, HashCheck::Needed).await?;
         }

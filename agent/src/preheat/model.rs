@@ -253,7 +253,8 @@ impl<'a> HubModel<'a> {
         self.api.has_met_outage()
     }
 
-    /// Stores the documents in the cache, and returns their tasks and lengths.
+    /// Stores the documents in the cache, and registers each with its home, so that peers can find
+    /// it. Returns their tasks and lengths.
     pub(crate) async fn cache_documents(&self) -> Result<Vec<(TaskId, u64)>, FetchError> {
         let mut tasks = Vec::new();
         for (task, bytes) in self.take_documents() {

@@ -1,6 +1,6 @@
 //! The configuration of `dfget`, the downloader of Dragonfly v1: `dfget.yml`. darter reads that
-//! file when it runs as `dfget`, in place of that program. It only checks whether the older INI
-//! file exists. Below, *v1* means Dragonfly v1.
+//! file when it runs as `dfget`, in place of that program. Dragonfly's earliest releases had an INI
+//! file instead, and darter only checks whether that one exists. Below, *v1* means Dragonfly v1.
 //!
 //! As in v1, an unreadable file is not fatal. Its problems are returned as *notes*: messages for
 //! the user that stop nothing.

@@ -83,6 +83,8 @@ impl Pipeline {
             monitor: UpstreamMonitor::new(upstream.clone(), facts, metrics.clone()),
             realm_keys,
             sealed_urls: SealedUrls::new(settings.sealed_url_key),
+            // These are the URLs to which upstreams have redirected requests for files that the
+            // swarm serves. The swarm serves those URLs too.
             swarm_redirect_targets: Default::default(),
             upstream,
             blobs,
@@ -172,6 +174,8 @@ impl Pipeline {
         }
         let is_darter_get = head.headers.contains_key(FILE_REQUEST_HEADER);
         let download_metrics = is_darter_get.then(|| DownloadMetrics::begin(metrics));
+        // The hints are what `darter get` or a preheat says about a file beyond its URL, such as
+        // its digest.
         let identified = FileHints::take_from_headers(&mut head.headers)
             .and_then(|hints| self.identifier.identify(head, body, hints, inbound));
         // `direct` goes to the server that the client has asked for. `via_cache` is the same
@@ -257,6 +261,7 @@ impl Pipeline {
 
     /// Makes the cluster forget an image's tag. Returns `false` if `image` names no tag.
     pub(crate) async fn forget_tag(&self, image: &str) -> bool {
+        // One image has a `Repository` for each server through which its registry may be reached.
         let tags = repositories_with_tag(&self.identifier.mirror, image).unwrap_or_default();
         let registries = &self.resolver.adapters.registry_state;
         let forgotten = tags

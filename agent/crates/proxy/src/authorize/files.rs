@@ -140,6 +140,7 @@ fn reusable_grant(access_result: &AccessResult) -> Option<AccessResult> {
     if !is_reusable {
         return None;
     }
+    // This is `None` if the grant's headers are too large to cache.
     cacheable(access_result.clone())
 }
 

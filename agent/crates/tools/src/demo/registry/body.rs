@@ -102,7 +102,7 @@ pub(super) struct RangeStream {
     /// The timer for the next chunk under a bandwidth limit.
     pub(super) next_chunk_timer: Option<Pin<Box<Sleep>>>,
     /// The registry's flag that says whether it has sent this blob whole. The last chunk sets it to
-    /// true. The field is `None` if this response is only a part of the blob.
+    /// true. The field is `None` if this response has only some of the blob's bytes.
     pub(super) sent_whole_flag: Option<Arc<AtomicBool>>,
     pub(super) sent_bytes: Arc<AtomicU64>,
     /// Counts this response as open until the body is dropped.
