@@ -364,7 +364,7 @@ impl PreheatJob {
     pub(crate) async fn run(
         mut self,
         context: &PreheatContext,
-        queues: &PreheatLocks,
+        locks: &PreheatLocks,
         progress: &PreheatProgress,
     ) -> Result<Vec<(TaskId, u64)>, FetchError> {
         // Only this node counts until `fetch_on_others` has selected the other nodes.
@@ -404,7 +404,7 @@ impl PreheatJob {
         }
         let (members_with_content, others_fetch_result) = match &self.other_nodes {
             Some((commander, nodes)) => {
-                let _queue_guard = queues.fetch.lock().await;
+                let _fetch_guard = locks.fetch.lock().await;
                 self.fetch_on_others(context, commander, nodes, &tasks, progress)
                     .await
             }
@@ -427,7 +427,7 @@ impl PreheatJob {
             progress,
         )
         .await;
-        let unpack_locks = &queues.unpack;
+        let unpack_locks = &locks.unpack;
         let deadline = self.unpack_deadline;
         let unpacking = unpack::run(
             &context.images,

@@ -145,6 +145,7 @@ pub(crate) struct Content {
 
 /// The kinds of [`Content`] that are opened differently.
 pub(crate) enum ContentKind {
+    /// A registry's blob, such as a layer.
     Blob {
         /// The client, for which the agent may prefetch further layers of the image. `None` if the
         /// URL has a query, because the query may contain credentials that `ClientIdentity` does
@@ -155,6 +156,7 @@ pub(crate) enum ContentKind {
         /// They may be a sign-in page, which some registries send for any digest.
         is_confirmed: bool,
     },
+    /// A file that is neither a registry's blob nor a hub's file.
     File,
     /// A hub's file. The agent describes it to clients as if it had no redirect. So if the upstream
     /// must serve it, the agent follows the redirects itself, and adds `Grant::headers` to the

@@ -218,6 +218,7 @@ impl RequestedBlob {
         let store = &pulls.context.store;
         let mut known = Knowledge {
             has_whole_blob: pulls.find_complete(task).is_some(),
+            // With this setting, readers get no byte until the whole blob has matched its digest.
             verifies_before_stream: store.verifies_before_stream(),
             ..Knowledge::default()
         };

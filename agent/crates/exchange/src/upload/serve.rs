@@ -177,8 +177,8 @@ impl Uploader {
                     .send_last(&(self.responders.cross_zone_bytes)())
                     .await
             }
-            // A note is a short text that members store at the home of its `key`, which is this
-            // node. If there is a `new_text`, it replaces the note.
+            // A note is a short text that members store under a `key`. This node is the home of
+            // that key. If there is a `new_text`, it replaces the note.
             OpeningFrame::Note(key, new_text) => {
                 stream
                     .send_last(&self.pulls.notes.read_or_write(key, new_text))
@@ -191,8 +191,9 @@ impl Uploader {
             }
             OpeningFrame::Why(name) => stream.send_last(&(self.responders.why)(name).await).await,
             OpeningFrame::Images => (self.responders.images)(peer, stream).await,
-            // The peer reports bytes that have not matched their digest, or asks whether such bytes
-            // forbid a client to resume its download.
+            // The peer reports that clients may have got wrong bytes, asks whether such bytes
+            // forbid a client to resume its download, or names pieces that differ from the
+            // upstream's bytes.
             OpeningFrame::WrongBytesNotice(notice) => {
                 let reply = crate::pull::handle_damage_notice(&self.pulls, &notice).await;
                 stream.send_last(&reply).await

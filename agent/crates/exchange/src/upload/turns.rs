@@ -101,6 +101,7 @@ impl TurnServer<'_> {
                     Ok(Ok(Some(TurnFrame::RequestNextTurn { stored_piece_count }))) => {
                         break stored_piece_count;
                     }
+                    // The peer declines the turn that it has just got.
                     Ok(Ok(Some(TurnFrame::Pass))) => {
                         if let Some(ticket) = self.recent_turns.pop_back() {
                             node_queue.tell(PeerRequest::DeclineTurn(ticket)).await;

@@ -431,6 +431,8 @@ impl OutageGrants {
         if !repository.allows_stale() {
             return false;
         }
+        // There are two anonymous grantees: clients without credentials, and clients with a token
+        // that was issued without credentials.
         let mut names = Vec::from(Grantee::ANONYMOUS.map(GranteeName::from));
         if !identity.is_anonymous() {
             names.extend(self.names(repository, identity).await);
