@@ -53,7 +53,8 @@ const K0S_RESTART: &str = ContainerdFlavour::K0s.layout().restart_command;
 /// The directory with the configuration and the `certs.d` of MicroK8s.
 const MICROK8S_ARGS_DIR: &str = "/var/snap/microk8s/current/args";
 
-/// Plans the files for containerd.
+/// Plans the files for containerd. `setup.config` is the agent's configuration, and
+/// `setup.registries` are the registries to configure by name.
 pub(super) fn plan(setup: &RuntimeSetup<'_>) -> anyhow::Result<RuntimePlan> {
     // Talos and Bottlerocket generate containerd's files. On those systems, the plan only checks
     // the files, and writes none.

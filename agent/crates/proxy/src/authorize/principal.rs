@@ -153,8 +153,9 @@ impl Principal {
                 IdentityProof::Delegated { signed_in_at: None },
             )
         } else if let Some(request_with_password) = request.as_sent_by_delegation_owner() {
-            // The agent signs in for this client. Its identity is that of the request which the
-            // client would itself send to the token service, with any password in `Authorization`.
+            // The agent signs in for this client. The client's identity is that of the request
+            // which the client would itself send to the token service, with its password, if it has
+            // one, in `Authorization`.
             (
                 OutageIdentity::for_token_request(&request_with_password),
                 IdentityProof::Delegated { signed_in_at: None },

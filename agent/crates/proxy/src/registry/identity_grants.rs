@@ -277,6 +277,7 @@ impl IdentityCheck {
         let Some(witness) = self.wait_for_witness().await else {
             return CheckResult::Unknown;
         };
+        // This gets a password from the provider, and makes `request` sign in with that password.
         if !self.identity.try_attach_to(&mut request).await {
             return CheckResult::Unknown;
         }

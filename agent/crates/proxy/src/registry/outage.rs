@@ -280,6 +280,8 @@ async fn tasks_if_possession_proved(
     digest: Digest,
     length: u64,
 ) -> Option<Vec<TaskId>> {
+    // A blob's *copies* are the tasks that have its bytes, on this node or on its peers. `images`
+    // is the service of the crate `darter_images`, which an agent sets at its start.
     let copies = request.state.images.as_ref()?.blob_copies();
     if request.client_request.is_upstream_trusted
         || copies.is_complete(request.task(digest)?, length)
@@ -305,6 +307,8 @@ async fn serve_from_any_task(
     let Some(images) = &request.state.images else {
         return Ok(None);
     };
+    // The module `shared` serves shared repositories, but the two functions that are used here work
+    // for any repository.
     let range = shared::requested_range(request, length)?;
     let range_to_read = range.clone().unwrap_or(0..length);
     let copies = images.blob_copies();
@@ -323,6 +327,8 @@ async fn stale_referrers<'a>(
     let subject = referrers::fact_subject(request, digest)?;
     let fact = permitted_fact(request, terms, Some(subject), digest).await?;
     Some(StaleResponse::new(Some(fact.confirmed_at), async move {
+        // The list is saved as a *document*: the fact has the response's headers, and the body is a
+        // blob in the cluster's caches.
         let saved = fact.response()?;
         let body = documents::read(request.services, &request.repository, saved).await?;
         let headers = documents::headers(saved);

@@ -1,5 +1,6 @@
 //! Records metrics for the files that `darter get` requests, also in its `dfget` mode, which
-//! imitates Dragonfly's client.
+//! imitates Dragonfly's client. The *call* in this module's name is such a request, and not a call
+//! to a home.
 
 use std::sync::Arc;
 use std::task::{Poll, ready};

@@ -96,8 +96,8 @@ pub(super) struct OpenRun {
     /// The time at which bytes last arrived.
     pub(super) received_at: Option<Instant>,
     /// Whether the request has been repeated as a probe. That happens if it gets no response while
-    /// the pull has neighbours. It stays open meanwhile. A quick response to the probe shows that
-    /// the request hangs, so it is then aborted and sent anew.
+    /// the pull has neighbours. The original request stays open meanwhile. A quick response to the
+    /// probe shows that the original request hangs, so that request is then aborted and sent anew.
     pub(super) is_request_repeated: bool,
 }
 
