@@ -227,8 +227,10 @@ impl Node {
         };
         if let Some(pieces) = turn.chosen_pieces {
             let length = batch::length_in_bytes(&turn.geometry, pieces);
-            self.uploads
-                .record_upload(length, duration, self.download_slots.bytes_per_second(now));
+            // The number of upload slots adapts to how the upload rate compares with this node's
+            // rate of downloads from peers.
+            let download_rate = self.download_slots.bytes_per_second(now);
+            self.uploads.record_upload(length, duration, download_rate);
             // The time that peers take to respond to this node's turns measures the latency to
             // them. A higher latency needs more concurrent downloads, the *download slots*. Most
             // members both send and receive, so this measurement from uploads serves downloads too.
@@ -364,7 +366,8 @@ impl Node {
     }
 
     /// Returns the piece to suggest with a turn. If this node is pulling the task, that is a piece
-    /// which no neighbour is known to have.
+    /// which no neighbour is known to have. Otherwise the stored pieces are suggested in ascending
+    /// order.
     fn suggest_piece(
         &mut self,
         task: &TaskId,

@@ -20,7 +20,9 @@ const IMPORTS_PER_HOLDER: usize = 2;
 
 /// The members from which one member, the caller of a `PullPiece`, may import.
 pub(super) struct Exporters<'a> {
+    /// The home's state for the task.
     swarm: &'a Swarm,
+    /// The `PullPiece` call. Its `zone` is that of the caller.
     call: &'a ZoneRequest<'a>,
     /// The possible exporters, each with the pieces that it has.
     holders: Vec<(NodeId, &'a Bitmap)>,

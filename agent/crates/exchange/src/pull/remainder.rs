@@ -38,6 +38,7 @@ pub(super) async fn from_upstream(
             let TaskRead::Blob(request) = read else {
                 return Err(PullError::Stopping);
             };
+            // A `Download` has the statistics and the bandwidth limit of one download.
             let download_state = Download::new(&pulls.context.limits);
             uncached::open(&pulls, &request, download_state).await
         }

@@ -216,6 +216,7 @@ impl StaleSearch<'_> {
             return self.api_response(saved.clone()).await;
         };
         let url = self.hub.server.url(path);
+        // The URL must lie below the hub's base path.
         let url = url.filter(|url| self.hub.relative_path(url).is_some())?;
         let file = HubFile {
             redirects_to_storage: false,
@@ -239,6 +240,7 @@ impl StaleSearch<'_> {
     /// Returns a response that is derived from the commit's listing or description.
     async fn derived_response(&self, commit: &str) -> Option<StaleContent> {
         let resource = &self.hub_facts.resource;
+        // `query` is `None` if the URL has an unknown parameter, and empty if it has no query.
         let parameters = resource.query.as_ref()?.split_terminator('&');
         // `limit` only sets the size of a page, and a derived response is not split into pages.
         let parameters: Vec<_> = parameters

@@ -44,6 +44,7 @@ pub(super) async fn serve<F>(
     // prevents that. Before the response begins, it is an interim (1xx) response. During the body,
     // it is a few bytes that were held back for this purpose.
     let heartbeat = Heartbeat::default();
+    // `inspect_heads` scans the head of each request: its request line and its headers.
     let (io, ambiguous_framing) = inspect_heads(heartbeat.wrap(io));
     let request_arrived = Notify::new();
     let service = service_fn(|mut request: Request<Incoming>| {

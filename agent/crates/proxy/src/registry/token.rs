@@ -209,6 +209,9 @@ impl TokenRequest<'_> {
             .extensions_mut()
             .insert(client_request.upstream_request.auth.clone());
         let forwarder = &self.services.forwarder;
+        // `requested_url` is the URL of the agent's realm, while `url()` is the registry's `/v2/`.
+        // The request goes to neither. `registry_url` only says whose token service is asked, so
+        // that the registry's private CA is trusted.
         let registry_url = client_request.url();
         let requested_at = Instant::now();
         let response = self
@@ -312,6 +315,8 @@ impl TokenRequest<'_> {
         let test = probe_target.map(|probe_target| PasswordTest {
             url: probe_target.url,
             headers: form.upstream_request.headers.clone(),
+            // Some servers serve `/v2/` without checking the password, but a token service does
+            // check it.
             may_ignore_password: false,
         });
         let whole_registry = self.repository(String::new());
