@@ -130,6 +130,8 @@ impl Images {
         let runtime_socket = config.cache.runtime_socket.clone();
         let members = MemberClient::new(peers);
         let cache_directory = &config.cache.dir;
+        // `config.sizes` has the agent's thresholds and limits. `KeysOutlastingRotation` saves the
+        // keys for hashing credentials, so that they survive a change of the cluster's secret.
         let facts = FactStore::open(
             Some(cache_directory.clone()),
             config.stored_credentials_ttl(),
@@ -420,6 +422,8 @@ impl Images {
                         .await
                 }
                 Some(ImageRequest::FindInCluster(name)) => {
+                    // The sender treats this node as the home of the search, so this node asks all
+                    // members itself. `latest_in_cluster` would first ask the home.
                     stream
                         .send_last(&self.search.latest_from_all_members(&name).await)
                         .await

@@ -144,6 +144,8 @@ fn speed_advice(report: &WhyReport<'_>) -> Option<String> {
         // The output already says why the upstream was used, and the remedy is to remove that
         // cause.
         Wait::Upstream if slowest.upstream_reason.is_some() => return None,
+        // `DownloadByPeers` means that other members were downloading the blob too, and none had
+        // the next piece yet. `Peers` means that a peer had that piece, but had not sent it yet.
         Wait::Upstream | Wait::DownloadByPeers => {
             format!("run `darter preheat` first, so that a rollout does not wait for {upstream}")
         }

@@ -1,4 +1,4 @@
-//! Coordination between several homes of the same task.
+//! Coordination between several homes of the same task. A [`Swarm`] is one home's state for a task.
 //!
 //! Members may disagree about the membership, for example after a join or when a partition heals.
 //! They then use different homes, and each home would lease all pieces, so that the blob is fetched
@@ -167,6 +167,8 @@ impl Swarm {
     /// (frozen, or starved of CPU), members may move to another home. So only those that have
     /// registered since the last stall count.
     fn has_pulling_member(&self, now: Instant) -> bool {
+        // `last_used` is when a member last called about the task, or this home learned of a
+        // holder.
         now.saturating_duration_since(self.last_used) < times::TIMEOUT
             && self
                 .members

@@ -127,6 +127,8 @@ impl Run {
         blob.reserve_space().await?;
         let mut body = pin!(body);
         let mut buffer = BytesMut::new();
+        // `receive_chunk` periodically tells the node's loop that bytes are arriving, and updates
+        // this time when it does.
         let mut progress_event_sent_at = clock::now();
         let piece_count_max =
             (STORED_TOGETHER_BYTES_MAX / blob.geometry().piece_size().bytes()).max(1);
