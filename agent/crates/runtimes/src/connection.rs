@@ -207,6 +207,8 @@ async fn run_test(
     let observer = Observer::start(setup).await.map_err(observer_error)?;
     let mut pulls = JoinSet::new();
     for host in hosts {
+        // `registry_name` keeps an explicit port 443, except for Docker Hub. `image_name_host`, the
+        // spelling in the test's results, always drops it.
         let repository = format!("{}/{CONNECTION_TEST_REPOSITORY}", registry_name(host));
         pulls.spawn(api.clone().pull(repository, CONNECTION_TEST_DIGEST));
     }

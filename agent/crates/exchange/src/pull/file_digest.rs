@@ -174,7 +174,8 @@ impl FileDigestVerifier {
     }
 
     /// Returns whether the file matches its digest. Call this after `end_part` for the last part.
-    /// If `expected` is the ID of a task that has no digest, any bytes match.
+    /// A `Digest` can also encode the ID of a task that has no digest (`TaskId::digest`). If
+    /// `expected` is such an ID, any bytes match.
     pub(super) fn matches_expected(self) -> bool {
         self.hasher.matches_or_has_no_digest(&self.expected)
     }
@@ -205,6 +206,7 @@ impl FileDigestVerifier {
                     // have none if they start or end within a SHA-256 block.
                     let midstates = hasher.hash_recording_midstates(chunks);
                     if let (Some(piece), Some(midstates)) = (piece, midstates) {
+                        // `for_part` adds the CRC of `chunks` to the midstates.
                         new_midstates.insert(*piece, PieceMidstates::for_part(midstates, chunks));
                     }
                 }

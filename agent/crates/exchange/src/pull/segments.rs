@@ -409,6 +409,8 @@ impl SegmentDelivery {
         claim
     }
 
+    /// Starts a read of the upstream that stores the segments from `next_offset` on. If a running
+    /// read of this node is going to store the first of them, that read is used instead.
     fn start_upstream_read(&self, claim: UpstreamClaim) -> Result<(), PullError> {
         let next_offset = self.next_offset.load(Ordering::Relaxed);
         let read = self

@@ -105,6 +105,8 @@ pub(super) fn plan(
                 .push(DesiredFile::symlink(settings.folder.clone(), source_folder));
         }
     }
+    // The agent's entry gets the `header` table of `_default`, and may pull and resolve for any
+    // registry.
     let entry = agent_entry(
         &upstream::default_upstream_host(&default_settings.document),
         setup.tls_cert(),
@@ -155,7 +157,8 @@ fn find_default_settings(
     };
     match lookup.folders.last() {
         Some(last_folder) if may_use_last(last_folder) => {
-            HostsConfig::find(root, last_folder, &[], DEFAULT_FOLDER)
+            let later_folders = &[];
+            HostsConfig::find(root, last_folder, later_folders, DEFAULT_FOLDER)
         }
         _ => Ok(settings),
     }
@@ -209,6 +212,7 @@ fn registries_with_own_settings(
         hosts.extend(folders.filter_map(|folder| registry_of_folder(&folder)));
     }
     let agent_address = setup.proxy_address().to_string();
+    // The *selected* registries are those in `setup.registries`, which are configured by name.
     hosts.retain(|host| !setup.is_selected_registry(host) && host.to_string() != agent_address);
     Ok(hosts
         .into_iter()

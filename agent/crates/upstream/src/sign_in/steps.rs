@@ -125,6 +125,8 @@ impl CredentialKind {
             Self::File => Some(CREDENTIALS_FILE_LOCKOUT),
             Self::Delegated { owner, .. } => match owner {
                 Owner::Node => Some(NODE_PASSWORD_LOCKOUT),
+                // `ClientWithHeaders` is a client whose other headers, such as a gateway's API key,
+                // go to the token service along with its password.
                 Owner::Client | Owner::ClientWithHeaders | Owner::CredentialProvider => None,
             },
             Self::Anonymous => None,

@@ -293,6 +293,7 @@ fn range_stream(state: &RegistryState, served: &Arc<ServedBlob>, range: Range<u6
         next_chunk_timer: None,
         sent_whole_flag: (range == (0..served.blob.length()))
             .then(|| Arc::clone(&served.was_sent_whole)),
+        // `record_get` returns a shared counter, to which the stream adds the bytes that it sends.
         sent_bytes: served.counters.record_get(range.clone()),
         _open_response_guard: state.totals.count_open_response(),
         remaining: range,
