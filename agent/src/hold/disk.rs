@@ -160,7 +160,7 @@ impl FolderDisk {
 
     /// Reads the record of what has been fetched for an entry.
     pub(super) fn read_record(&self, name: &str) -> Option<HoldRecord> {
-        RECORD_FILE.read(&self.entry_directory(name), |_, body| {
+        RECORD_FILE.read(&self.entry_directory(name), |_format_version, body| {
             serde_json::from_slice(body).ok()
         })
     }

@@ -142,6 +142,7 @@ impl Node {
         let homes = if start.avoids_peers {
             Vec::new()
         } else {
+            // `homes` is like `responsive_homes`, but returns none while this node is isolated.
             self.reachability
                 .homes(self.id, &start.task, node_view, now)
         };

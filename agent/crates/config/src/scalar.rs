@@ -26,6 +26,7 @@ const NAME_CHARS_MAX: usize = 64;
 
 /// A size in bytes.
 pub fn size(text: &str) -> ParseResult<u64> {
+    // `quantity::bytes` fails if the size overflows, and returns `None` if the text is not a size.
     let bytes = quantity::bytes(text, UnitBase::Decimal)?;
     bytes.ok_or_else(|| format!("'{text}' is not a size, as in 20GiB, 512MiB, 10MB or 1048576"))
 }
@@ -221,7 +222,7 @@ pub(super) fn transport(text: &str) -> ParseResult<Transport> {
 }
 
 /// Who is served while a registry is down. `seen` serves a private image only to credentials that
-/// the registry has accepted for its repository.
+/// the registry has accepted for its repository. `allow` serves any client, and `deny` none.
 pub(super) fn when_registry_down(text: &str) -> ParseResult<WhenRegistryDown> {
     use WhenRegistryDown::{Allow, Deny, Seen};
     one_of(text, &[("seen", Seen), ("allow", Allow), ("deny", Deny)])

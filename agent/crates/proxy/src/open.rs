@@ -153,6 +153,7 @@ async fn from_swarm(
         range: ranges.first().cloned().unwrap_or(0..length),
         further_ranges: ranges.iter().skip(1).cloned().collect(),
         is_file,
+        // This says what the client means by its headers, such as resuming a download.
         intent: content.intent,
         client,
         upstream_takeover: takeover.map(Arc::new),

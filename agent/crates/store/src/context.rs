@@ -207,5 +207,5 @@ impl StoreContext {
     }
 }
 
-/// A test of a task that the store's user supplies.
+/// A function that tests a task. The code that uses the store supplies this function.
 pub(crate) type TaskPredicate = Box<dyn Fn(&TaskId) -> bool + Send + Sync>;

@@ -1,5 +1,5 @@
-//! The server-sent events of the admin port's web page. Each event is named after a *subject*, such
-//! as `members`, and carries that subject's full state. It is sent only if the state has changed.
+//! The server-sent events of the admin port's web page. Each event is named after a *topic*, such
+//! as `members`, and carries that topic's full state. It is sent only if the state has changed.
 //! The exception is `live`, which has the running pulls: it is sent at every update, as a
 //! heartbeat.
 //!
@@ -44,7 +44,7 @@ struct PageFeed {
     /// Counts this page against the limit on open pages.
     _permit: OwnedSemaphorePermit,
     tick: Interval,
-    /// The JSON that was last sent for each subject.
+    /// The JSON that was last sent for each topic.
     last_sent: BTreeMap<&'static str, String>,
     /// Whether the page was notified that the agent is stopping.
     sent_stopping: bool,
@@ -108,22 +108,17 @@ impl PageFeed {
         text.into()
     }
 
-    /// Appends an event if the subject has changed.
-    fn push_if_changed(
-        &mut self,
-        text: &mut String,
-        subject: &'static str,
-        value: &impl Serialize,
-    ) {
+    /// Appends an event if the topic has changed.
+    fn push_if_changed(&mut self, text: &mut String, topic: &'static str, value: &impl Serialize) {
         // Numbers, strings and lists always serialize.
         let Ok(json) = serde_json::to_string(value) else {
             return;
         };
         // Replace the characters that would move the cursor or change the direction of the text.
         let json = sanitized(&json).into_owned();
-        if self.last_sent.get(subject) != Some(&json) {
-            let _ = write!(text, "event: {subject}\ndata: {json}\n\n");
-            self.last_sent.insert(subject, json);
+        if self.last_sent.get(topic) != Some(&json) {
+            let _ = write!(text, "event: {topic}\ndata: {json}\n\n");
+            self.last_sent.insert(topic, json);
         }
     }
 

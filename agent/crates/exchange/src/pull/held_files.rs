@@ -41,6 +41,7 @@ impl Pulls {
     /// Returns whether all of a download is served from a file outside the cache.
     #[must_use]
     pub fn is_served_from_file(&self, task: TaskId, length: u64) -> bool {
+        // `sizes` has the length above which a file is split into parts, and the length of a part.
         let tasks = whole_or_part_tasks(task, length, self.sizes());
         tasks
             .iter()

@@ -207,6 +207,8 @@ impl Run {
         next: impl Future<Output = Result<Option<Bytes>, UpstreamError>>,
         reported_at: &mut Instant,
     ) -> Result<Bytes, UpstreamError> {
+        // `download` has the byte counts and the bandwidth limit. If a file is split into parts or
+        // segments, their pulls share it.
         let PullHandle {
             download, events, ..
         } = &*self.handle;

@@ -309,6 +309,7 @@ impl Prober {
         {
             let scope = Scope {
                 server: target.server.to_string(),
+                // The prefix is the part of the path before `/v2/`, which is usually empty.
                 repository: path.repository_with_path_prefix(),
             };
             let value = FactValue::Manifest(resolved_tag);

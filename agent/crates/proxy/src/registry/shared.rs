@@ -175,6 +175,7 @@ async fn serve(
             "a node has the image, but one of its manifests or blobs could not be fetched"
         );
     });
+    // The registry is trusted, so the task is named by the digest alone, without the repository.
     let to_reply = |bytes| {
         swarm_reply(
             request,

@@ -18,6 +18,7 @@ impl PullIo {
         node: &mut Node,
         now: Instant,
     ) -> Option<Result<(), PullError>> {
+        // `entry` is this pull's entry in the table of running pulls.
         let all_pulls = &self.entry.pulls;
         if all_pulls.running.is_stopping() {
             return Some(Err(PullError::Stopping));
