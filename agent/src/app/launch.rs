@@ -42,7 +42,8 @@ pub async fn run(args: &AgentArgs, socket_activated: InheritedListeners) -> anyh
     let log = LogHandle::start();
     descriptors::raise_limit();
     let config_map = args.pod.pod_config_map.as_ref();
-    // An agent in a pod watches its mounted ConfigMap for changes to the section `hold`.
+    // An agent in a pod watches its mounted ConfigMap for changes to the section `hold`. A
+    // configuration file is meant for this pod if its first line has `pod_checksum`.
     let hold_watch =
         config_map.map(|_| HoldWatch::new(&args.config, args.pod.pod_checksum.clone()));
     let config = load_config(&args.config);
@@ -89,6 +90,7 @@ pub async fn run(args: &AgentArgs, socket_activated: InheritedListeners) -> anyh
     agent.serve();
     notify::report(ServiceState::Ready);
     if has_taken_over {
+        // `darter reload` waits for this line.
         _ = print(TOOK_OVER_MESSAGE);
     }
     let service = Service {

@@ -76,7 +76,8 @@ pub async fn status(args: &StatusArgs) -> anyhow::Result<ExitCode> {
             node::view(args, &pod_problems).await?
         };
         // The empty list of names selects all images and models in the node's hold. The call fails
-        // if the hold is empty.
+        // if the hold is empty. Only `darter hold --wait` requires that the agent has checked the
+        // entries' revisions recently.
         let required_freshness = None;
         if let Ok(entries) = hold::fetch_entries(&args.agent, &[], required_freshness).await {
             let _ = writeln!(view.text, "\n{}", hold::entries_as_text(&entries));
@@ -84,6 +85,7 @@ pub async fn status(args: &StatusArgs) -> anyhow::Result<ExitCode> {
                 view.json["hold"] = json!(entries);
             }
         }
+        // This says how much disk space the held folders take.
         if let Some(space) = hold::folder_space_summary(&args.agent).await {
             let _ = writeln!(view.text, "{space}");
         }

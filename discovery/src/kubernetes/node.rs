@@ -3,6 +3,9 @@
 //!
 //! On a booting node, the agent starts before the API server is reachable. Reading the zone and
 //! removing the taint are therefore retried until they succeed.
+//!
+//! With a `kubeconfig` of `None`, the functions use the defaults of `kubectl`, or else the
+//! in-cluster configuration.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -34,8 +37,7 @@ const REGISTRATION_POLL_MAX: Duration = Duration::from_secs(5);
 /// few are tolerated, because a freshly started API server refuses all requests for a second.
 const REFUSALS_UNTIL_WARNING: u32 = 5;
 
-/// Returns a node's zone, or `None` if it has no such label. `kubeconfig` is as in
-/// [`super::KubernetesQuery`].
+/// Returns a node's zone, or `None` if it has no such label.
 pub async fn zone(node: &str, kubeconfig: Option<&Path>) -> Option<String> {
     const FAILURE_MESSAGE: &str =
         "cannot read the node's zone, continuing without one and retrying";
@@ -43,7 +45,7 @@ pub async fn zone(node: &str, kubeconfig: Option<&Path>) -> Option<String> {
     labels.remove(ZONE).filter(|zone| !zone.is_empty())
 }
 
-/// Returns a node's labels. `kubeconfig` is as in [`super::KubernetesQuery`].
+/// Returns a node's labels.
 ///
 /// # Errors
 /// Returns the reason as a text if the request fails. The request is not retried.
@@ -68,7 +70,7 @@ async fn read_labels(
     Ok(object.metadata.labels.unwrap_or_default())
 }
 
-/// Removes the taints with this key from a node. `kubeconfig` is as in [`super::KubernetesQuery`].
+/// Removes the taints with this key from a node.
 ///
 /// Karpenter 1.5 adds a node's startup taints again when it registers the node. This function
 /// therefore repeats the removal until the node is registered. See `syncNode` in

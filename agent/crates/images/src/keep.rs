@@ -245,6 +245,8 @@ impl Keeper {
     /// advanced by a minute, or past that of another image in the repository.
     async fn due_rule_orders(&self, sent_orders: &mut SentKeepOrders) -> Vec<KeepOrder> {
         let is_kept = |repository: &str| self.copies_by_rule(repository) > 0;
+        // Each name occurs once. An image that is named by a digest is left out if its manifest
+        // belongs to another image of the repository.
         let mut images = self.inventory.distinct_images(is_kept).await;
         // An *attachment* is an artifact, such as a signature, whose top manifest (`root`) names
         // another image as its OCI `subject`. An untagged attachment gets a made-up tag, from which

@@ -203,7 +203,8 @@ impl Lister<'_> {
         totals: &Totals,
     ) -> Vec<PulledImage> {
         // Facts are filed under the server that was contacted, which need not be the registry in
-        // the image's name. If no fact records that name, the inventories supply it.
+        // the image's name. If no fact records the registry that clients have named, the names in
+        // the inventories supply it.
         let known_names: Vec<&ImageName> = totals.keys().map(|(name, _)| name).collect();
         let repositories = pulled::repositories(facts, routes, known_names.into_iter());
         let manifests = repositories.iter().flat_map(PulledRepository::manifests);

@@ -384,6 +384,8 @@ pub(crate) fn response(
     if let Some(location) = agent_location.and_then(|location| location.try_into().ok()) {
         headers.insert(LOCATION, location);
     }
+    // The *file request header* is `darter-file`, which `darter get` and the preheat of a file
+    // send.
     if client_request.hints.has_file_request_header
         && let ServedFrom::Swarm(Some(task)) = served_from
         && let Some(admin_address) = admin_address

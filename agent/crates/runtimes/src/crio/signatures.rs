@@ -40,6 +40,7 @@ pub(super) fn plan(root: &FsRoot, mirrors: &[&CrioMirror]) -> anyhow::Result<Opt
         }
     }
     for mirror in mirrors {
+        // This is the name as image references have it, such as `docker.io` or `example.org:5000`.
         let registry_scope = registry_name(&mirror.registry);
         let address = mirror.address.to_string();
         let host = &mirror.registry.host;
