@@ -321,6 +321,8 @@ impl<C: PartialEq, T: Clone> PrefetchPlanner<C, T> {
             let Some(template) = manifest.request_template.clone() else {
                 continue;
             };
+            // `totals` has the bytes that remain of the layers in progress, and the number and size
+            // of the prefetched layers that the client is expected to request.
             let totals = manifest.totals(&missing_bytes);
             // No event reports a change in the results of `missing_bytes` or `are_peers_pulling`,
             // so they are polled at short intervals.

@@ -59,6 +59,7 @@ struct ProviderState {
 
 #[derive(Debug)]
 pub(crate) struct CachedResponse {
+    /// The response's passwords, each with the pattern of the repositories that it is for.
     pub(crate) keyring: Keyring,
     /// The number of responses that the provider has given before this one.
     serial: u64,
@@ -217,6 +218,7 @@ impl CachedResponse {
             return is_unexpired
                 || (age < RECENT_AGE_MAX && self.follows_refusal.load(Ordering::Relaxed));
         };
+        // The first password is the one whose pattern is the most specific.
         let password = self.keyring.lookup(repository).next();
         let has_other_password = password.is_some_and(|password| password != refused);
         age < RECENT_AGE_MAX || (is_unexpired && has_other_password)

@@ -13,6 +13,9 @@
 //!
 //! In `registries.yaml`, `mirrors` has an entry per registry, whose *endpoints* are the URLs that
 //! containerd tries in order. `configs` has the TLS settings and credentials of each server.
+//!
+//! All paths here are paths of the host. They are read through `setup.root`, the host's file
+//! system, which may be mounted below a directory of this process, as in a container.
 
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
@@ -148,6 +151,8 @@ pub(super) fn plan(
                 return Ok(());
             }
             let changed_text = with_agent(setup, &path, &text, host, plan)?;
+            // A file is *partly owned* if others may edit it too, and *wholly owned* if all its
+            // contents come from this command.
             let file = DesiredFile::partly_owned(&path, changed_text, PUBLIC_MODE);
             // This fails if the file may not be written, for example because it is a link.
             // `change_record` has what earlier runs of the command have written.

@@ -105,6 +105,9 @@ impl Blob {
     /// Returns whether the disk is slowing down a reader of this blob, and the blob may become
     /// stream-only to avoid that. One condition is that the blob still collects its pieces in the
     /// write buffer. Once the blob has begun to flush them, all its pieces go to the disk anyway.
+    ///
+    /// The result is `false` with the setting `verify_before_stream`, under which readers get no
+    /// byte until the whole blob has matched its digest.
     #[must_use]
     pub fn is_slowed_by_disk(&self) -> bool {
         let context = &self.context;
@@ -222,7 +225,7 @@ impl Store {
     }
 
     /// Waits until the disk is behind (writes wait for it most of the time) and the write buffer is
-    /// more than half full.
+    /// more than half full. After [`Store::forbid_stream_only_for_all`], this never returns.
     pub async fn wait_until_disk_is_behind(&self) {
         while self
             .buffer_limit_if_disk_is_behind()

@@ -73,6 +73,7 @@ impl Downloader {
             && self.upstream_runs.may_start_any_run(now)
             && let Some(pieces) = self.next_tail(now)
         {
+            // A *redundant* run has no lease, because another run includes its pieces too.
             let actions = self
                 .upstream_runs
                 .start_redundant_run(RunPurpose::Tail, pieces, now);
