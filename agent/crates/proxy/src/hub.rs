@@ -97,7 +97,8 @@ pub(crate) struct HubRequest<'a> {
     /// Records the hub's responses as facts for an outage. It is `None` unless the request is one
     /// of the reads with which a client loads a model. Even for such a read, `HubFacts::may_save`
     /// is false if `when_registry_down` is `deny`, or if the query has an unknown parameter, which
-    /// may be a credential.
+    /// may be a credential. `HubFacts::identity` is the name under which the client's grants for
+    /// outages are recorded.
     hub_facts: Option<HubFacts>,
 }
 
@@ -134,6 +135,7 @@ impl Adapter for HubRequest<'_> {
             let cached = self
                 .grants
                 .get(client_request.url(), &client_request.upstream_request);
+            // The inner `Err` of `head_file` is a response of the hub that describes no file.
             let mut file = match cached {
                 Some(file) if !client_request.needs_revalidation() => file,
                 _ => match self.head_file().await? {

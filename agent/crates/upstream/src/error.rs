@@ -158,8 +158,8 @@ impl UpstreamError {
         }
     }
 
-    /// Returns whether the error counts as an outage, in which the upstream has neither served nor
-    /// refused the request.
+    /// Returns whether the upstream is down or asks for a pause, as with a 429 or a 503. It has
+    /// then neither served nor refused the request.
     ///
     /// A certificate that has expired, is not valid yet or is another host's counts as an outage,
     /// because no client would accept it. An unknown CA does not count, because the client may

@@ -191,6 +191,7 @@ impl Swarm {
             let Some(member) = self.members.get(*node) else {
                 return false;
             };
+            // `leases` has the timeout after which a member is silent, even one without a lease.
             let is_alive = member
                 .last_seen
                 .is_some_and(|last_seen| !self.leases.is_silent(**node, last_seen, now));

@@ -72,6 +72,7 @@ pub(super) async fn find_or_pull(
     // blob can be checked against its digest.
     let needed_range =
         if RangeRead::new(&request, range.clone()).is_long_open_ended_with_digest(pulls.sizes()) {
+            // The log target is for tests, which check that a size threshold was reached.
             tracing::debug!(target: LIMIT_REACHED_LOG_TARGET, %task, "reading a long tail");
             0..length
         } else {

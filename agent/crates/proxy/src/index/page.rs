@@ -1,4 +1,7 @@
 //! Rewrites the links in a page of a Python package index, so that they lead through the agent.
+//!
+//! The agent mirrors the index below [`PREFIX`], which is `/pypi`. A rewritten link leads to a path
+//! below `/pypi/files/` (see [`PACKAGES_FOLDER`]).
 
 use std::sync::Arc;
 

@@ -385,6 +385,7 @@ struct FileInParts {
 
 impl FileInParts {
     fn new(pulls: Arc<Pulls>, request: BlobRequest) -> Self {
+        // The log target is for tests, which check that a size threshold was reached.
         tracing::debug!(target: LIMIT_REACHED_LOG_TARGET, task = %request.task, "reading in parts");
         let download = Download::new(&pulls.context.limits);
         pulls

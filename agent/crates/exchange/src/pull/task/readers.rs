@@ -79,6 +79,8 @@ impl PullIo {
             .into_iter()
             .map(|(id, reader)| (id, reader.piece))
             .collect();
+        // This also starts the pull's idle timeout if there is neither a reader nor a background
+        // fetch, and stops it otherwise.
         let previous_positions =
             self.readers
                 .replace_positions(positions, has_background_fetch, now);
