@@ -3,7 +3,7 @@
 //!
 //! The module does no IO. Its caller passes in datagrams, expired timers and commands, with the
 //! current time. Datagrams, deadlines and events come out of `poll_*`. The caller supplies the
-//! randomness, so the same seed gives the same results.
+//! randomness, so the same random seed gives the same results.
 //!
 //! - `datagrams` sends and receives, [`seal`] encrypts and decrypts, and [`replay`] is the
 //!   per-sender replay window. `fallback` uses TCP where UDP is dropped.
@@ -97,8 +97,8 @@ pub enum MembershipEvent {
     /// A member has left or died. Its leases, and the pieces that it has offered, no longer count.
     Down(NodeId),
     /// An event that another member has published, such as how many of one task's pieces it has.
-    /// The signature is verified, and the event is newer than that member's previous event about
-    /// the same subject.
+    /// The signature is verified, and the event is newer than any earlier event of that member that
+    /// it replaces, such as an earlier progress for the same task.
     Event(SignedEvent),
     /// Another member responded, so this member is part of a cluster.
     Joined,

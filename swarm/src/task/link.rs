@@ -649,6 +649,8 @@ impl Downloader {
         if now < due_at {
             return;
         }
+        // `wanted` leaves out the pieces that are stored, or on their way from a peer or the
+        // upstream.
         let wanted = self.pieces_to_request();
         let mut unoffered = wanted.clone().into_owned();
         for neighbour in self

@@ -44,6 +44,7 @@ pub(super) fn start_if_due(pulls: &Arc<Pulls>, pulled_task: TaskId) {
 /// Returns the latest audit of the blob `task`, if it has had one. A new audit starts if a piece of
 /// the blob's excerpt is stored, and the number of stored pieces of the blob or of the excerpt has
 /// changed since the last audit. An audit runs in the background, so that no client can cancel it.
+/// The returned `Audit` is a future that completes when the audit ends, and carries no result.
 pub(super) fn latest_or_start(pulls: &Arc<Pulls>, task: TaskId) -> Option<Audit> {
     // Without a digest there is nothing to compare with.
     let _content_digest = task.content()?;
@@ -100,7 +101,8 @@ async fn run_audit(pulls: &Pulls, task: TaskId) {
         }
         Ok(Ok(false)) => {
             // A client that has received wrong bytes may try to resume at any offset up to this.
-            // The report makes agents refuse such a request.
+            // The report makes agents refuse such a request. `sizes` says how many of a download's
+            // last bytes the agent withholds until the digest has matched.
             let resume_offset_max = Some(wrong_bytes::resume_offset_max(
                 excerpt.geometry(),
                 pulls.sizes(),

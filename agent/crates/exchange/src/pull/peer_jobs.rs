@@ -47,6 +47,7 @@ pub(super) async fn fetch_pieces(
         pieces.count = 1;
     }
     let started_at = clock::now();
+    // This is the cache of the valid vouchers that this node has lately received or signed.
     let vouchers = pulls.vouchers.clone();
     let batch_bytes = batch::length_in_bytes(blob.geometry(), pieces);
     let buffer = context.store.buffers().take(batch_bytes as usize);

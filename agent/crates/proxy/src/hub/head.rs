@@ -126,6 +126,8 @@ impl HubRequest<'_> {
         let upstream_response = forwarder
             .send_without_body(&Method::GET, upstream_request, follows_redirects)
             .await?;
+        // `self.require_success` lets a redirect pass. It also attaches any refusal to the
+        // `Failure`, which `forwarder.require_success` does not.
         Ok(Reply::bypassed(
             self.require_success(upstream_response)?,
             MissReason::Unsuited,
@@ -153,7 +155,13 @@ impl HubRequest<'_> {
             return None;
         }
         let (repository, revision, path) = file_url::split_file_path(file.url.path())?;
-        let url = paths::api_url(self.hub, repository, &format!("paths-info/{revision}"), "")?;
+        let query = "";
+        let url = paths::api_url(
+            self.hub,
+            repository,
+            &format!("paths-info/{revision}"),
+            query,
+        )?;
         let mut api_request = whole_unconditional_request(upstream_request, url);
         api_request.headers.insert(
             CONTENT_TYPE,
