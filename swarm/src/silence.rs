@@ -1,5 +1,5 @@
 //! Adaptive timeouts for *signs of life*, which are any packets from a peer. A *gap* is the time
-//! for which a peer that owes a response sends none.
+//! for which a peer that owes a response sends no packet.
 //!
 //! No fixed timeout suits every network. A gap that indicates a dead peer on an idle network is
 //! common on a congested link, where every false alarm costs registry traffic and adds to the

@@ -709,6 +709,8 @@ impl Downloader {
             .map(|(peer, _)| *peer)
             .collect();
         if !peers.is_empty() {
+            // `Have` offers the pieces to these peers. `gather` merges consecutive pieces into
+            // ranges.
             self.actions.push_back(Action::Have {
                 peers,
                 pieces: PieceRange::gather(pieces),

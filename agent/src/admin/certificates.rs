@@ -38,6 +38,7 @@ impl Certificates {
                 let copy = read_ca_certificates(&file).ok()?;
                 let (_, certificate) = x509_parser::parse_x509_certificate(copy.first()?).ok()?;
                 let is_ca = certificate.is_ca();
+                // `identity` has the certificates and the key with which the agent intercepts TLS.
                 let differs = copy != config.hijack.identity.as_ref()?.chain;
                 CertificateValidity::of_bundle(setting, &file, &copy).filter(|_| is_ca && differs)
             });

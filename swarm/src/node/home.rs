@@ -200,6 +200,7 @@ impl Node {
         {
             *retry_after = times::POLL_INTERVAL_PER_MEMBER * swarm.member_count() as u32;
         }
+        // `MemberCompleted` lets this node, if it is a seed, download and store the blob too.
         let completed = maybe_completed_task.and_then(|task| {
             let swarm = home
                 .swarm(&task)
@@ -258,7 +259,7 @@ impl Node {
     }
 
     /// Records this node as a holder of `task`, if it has the whole blob and its home state has no
-    /// holder yet.
+    /// holder of any piece yet.
     fn add_self_as_holder(&mut self, task: TaskId, node_view: &dyn NodeView, now: Instant) {
         if self.home().swarm(&task).is_some_and(Swarm::has_holders) {
             return;

@@ -1,4 +1,5 @@
-//! Rate limits for this node's swarm traffic, in bytes per second.
+//! Bandwidth limits for this node's swarm traffic, in bytes per second. The types here call them
+//! rate limits, but they have nothing to do with an upstream's refusal of too many requests.
 //!
 //! Bytes are counted after they are transferred, and the next transfer waits until the limit has
 //! allowed that many bytes. A limit is therefore met on average over a second or more, whatever the

@@ -102,7 +102,7 @@ async fn image_summary(agent: &AdminArgs) -> Option<String> {
 /// node that is not among `nodes` gets a row of its own.
 fn add_pod_problems(nodes: &mut Vec<NodeView>, problems: &BTreeMap<String, PodProblem>) {
     for (name, problem) in problems {
-        // A node that has never sent its name is known only by its address.
+        // A node that has never sent its name is known only by its address, the field `gossip`.
         let is_its_node = |node: &NodeView| match node.gossip {
             Some(address) if node.report.name.is_empty() => Some(address.ip()) == problem.host_ip,
             _ => node.report.name == *name,
@@ -206,6 +206,7 @@ fn row(node: &NodeView) -> [String; 6] {
 fn outages(nodes: &[NodeView]) -> BTreeMap<&str, (&DownUpstreamView, Vec<String>)> {
     let mut by_upstream = BTreeMap::new();
     for node in nodes {
+        // In the names of these JSON fields, a *source* is an upstream.
         for down in &node.sources_down {
             let upstream = &*down.source;
             let (earliest, names) = by_upstream.entry(upstream).or_insert((down, Vec::new()));

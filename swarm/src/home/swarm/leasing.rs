@@ -155,6 +155,7 @@ impl LeaseRequest<'_> {
             .filter(|piece| self.is_free(*piece, &ignored_fetchers, &self.banned))
             .collect();
         let piece_count_max = self.piece_count_max(free_pieces.len() as u32);
+        // `gather` merges consecutive pieces into ranges.
         let run = PieceRange::gather(free_pieces).into_iter().next()?;
         Some(PieceRange {
             first: run.first,

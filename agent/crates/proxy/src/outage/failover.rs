@@ -79,8 +79,7 @@ enum Phase {
     Revalidating,
     /// The stale response is being opened.
     ServingStale,
-    /// There will be no stale response. The client waits for the attempts that are under way. This
-    /// has nothing to do with the drain of a stopping agent.
+    /// There will be no stale response. The client waits for the attempts that are under way.
     AwaitingLastAttempts,
 }
 

@@ -42,9 +42,9 @@ impl PullIo {
     }
 
     /// Carries out a message that the swarm's `Node` has addressed to the peer `to`.
-    pub(crate) fn send(&mut self, to: NodeId, message: NodeMessage, loop_step: EventContext<'_>) {
+    pub(crate) fn send(&mut self, to: NodeId, message: NodeMessage, context: EventContext<'_>) {
         let task = self.id().task;
-        let member_view = loop_step.node_view.clone();
+        let member_view = context.node_view.clone();
         match message {
             NodeMessage::OfferSession(request_id, offer) => {
                 self.spawn(|_, _| async move {
@@ -57,6 +57,8 @@ impl PullIo {
                 });
             }
             NodeMessage::RequestTurn(own_piece_count) => {
+                // The request reuses the idle stream of an earlier turn from this peer, if there is
+                // one.
                 let stream = self.turns.take_stream(to);
                 let job = self.spawn(|_, _| async move {
                     let Some((transport, peer)) = member_view.transport_to(to) else {
@@ -91,7 +93,7 @@ impl PullIo {
                     .take_stream(to)
                     .and_then(|stream| stream.decline())
                 {
-                    self.turns.keep_stream(to, stream, loop_step.now);
+                    self.turns.keep_stream(to, stream, context.now);
                 }
             }
             NodeMessage::WithdrawTurnRequest => self.turns.cancel_request(to),
