@@ -180,7 +180,8 @@ impl<'a> Download<'a> {
     }
 
     /// Remembers the files of `previous`, unless that revision is of a different model or URL than
-    /// `next`, the revision that is being fetched.
+    /// `next`, the revision that is being fetched. A `content_id` identifies the model or URL, and
+    /// is the same for all its revisions.
     pub(super) fn set_previous_if_same_source(
         &mut self,
         previous: &'a HoldRecord,

@@ -96,6 +96,7 @@ impl Node {
         now: Instant,
     ) {
         match (kind, reply) {
+            // `lease` is set only if the call was a `ReportPiece` that named a lease.
             (RequestKind::Pull(task, lease), reply) => {
                 self.with_pull_of(&task, now, |pull| {
                     pull.handle_reply(from, lease, reply, now)
@@ -201,8 +202,9 @@ impl Node {
         Some((peer, task))
     }
 
-    /// Detaches the requests of a pull that has ended. Its session offers are forgotten. Its calls
-    /// are still tracked, because their replies show whether homes respond.
+    /// Detaches the requests of a pull that has ended or has become transient. Its session offers
+    /// are forgotten. Its calls are still tracked, because their replies show whether homes
+    /// respond.
     pub(super) fn detach_requests(&mut self, ended_task: &TaskId) {
         self.requests.retain(|_, request| {
             if matches!(&request.kind, RequestKind::Pull(task, _) if task == ended_task) {

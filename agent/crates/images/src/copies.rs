@@ -109,6 +109,7 @@ impl BlobCopies<'_> {
         };
         // A manifest can list a false length. A pull with the false length would disturb the
         // clients that pull the same task with the true one.
+        // A fact keeps its `last_value` even after the registry has withdrawn the content.
         let has_same_length = |fact: &Fact| match &fact.last_value {
             Some(FactValue::Blob(_digest, length)) => *length == content.length,
             Some(FactValue::Manifest(manifest)) => manifest.length == content.length,

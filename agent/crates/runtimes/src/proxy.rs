@@ -107,7 +107,8 @@ pub(super) fn refuse_other_proxy(
 }
 
 /// Adds the drop-in for the unit of `service` to `plan`. `extra_service_lines` go into the
-/// drop-in's section `[Service]`.
+/// drop-in's section `[Service]`. `unit` has the service's current settings, without those of this
+/// drop-in.
 pub(super) fn add_drop_in(
     setup: &RuntimeSetup<'_>,
     service: &str,

@@ -6,6 +6,9 @@
 //! read. A blob has two files: the data file with its bytes, and its journal, with a *record*
 //! for each stored piece. All pieces that a journal lists are intact after `kill -9`. After a power
 //! cut, some may be corrupt, and are dropped when their verification fails.
+//!
+//! In this module, a `digest` is the ID of a task, after which the blob's files are named. It is
+//! not always the digest of the blob's bytes.
 
 use std::collections::BTreeMap;
 use std::io;

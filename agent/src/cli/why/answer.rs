@@ -3,7 +3,8 @@
 //!
 //! The *name* is the image, file or model that the user has asked about. A *rollout* is a group of
 //! its pulls that follow each other without a long gap. A *bypass* is a request that the agent has
-//! only forwarded to the upstream, and a *miss* is a bypass or a failed request.
+//! only forwarded to the upstream, and a *miss* is a bypass or a failed request. A *pull* is here
+//! one node's download of a whole image, model or file, and so may cover several tasks.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -254,6 +255,7 @@ impl<'a> WhyReport<'a> {
         let took = format_duration_ms(slowest.duration_ms);
         let from_peers = self.sum_over_rollout(|pull| pull.from_peers);
         let from_upstream = self.sum_over_rollout(|pull| pull.from_upstream);
+        // `upstream` is "the registry" for an image, and the upstream's host for anything else.
         let sources = describe_byte_sources(from_peers, from_upstream, &slowest.upstream);
         let nodes = BTreeSet::from_iter(self.latest_rollout_pulls.iter().map(|(node, _)| node));
         let who = match nodes.len() {

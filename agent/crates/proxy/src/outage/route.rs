@@ -281,6 +281,8 @@ impl Route {
         if info.fallback_tag.is_none() {
             return true;
         }
+        // Unlike `probes_show_outage`, this also requires that the probes are recent enough to rule
+        // out a recovery.
         let is_down = |upstream| {
             self.attempts
                 .probes_show_ongoing_outage(&upstreams.status(upstream).health, now)
