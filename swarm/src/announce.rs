@@ -35,7 +35,7 @@ const MEMBERS_PER_COST_UNIT: f64 = 16.0;
 const NODE_RATE: f64 = 5.0;
 /// The events that one node may send at once.
 const NODE_BURST: f64 = 50.0;
-/// The limit on queued events, each of which has a different `Subject`. Beyond it, the oldest is
+/// The limit on queued events, each of which has a different `Topic`. Beyond it, the oldest is
 /// dropped.
 const QUEUED_MAX: usize = 256;
 
@@ -83,9 +83,9 @@ pub struct Announcer {
     dropped_count: u64,
 }
 
-/// What an event is about. A new event replaces a queued one with the same subject.
+/// What an event is about. A new event replaces a queued one with the same topic.
 #[derive(PartialEq, Eq)]
-enum Subject {
+enum Topic {
     /// How much of the task this node has.
     Progress(TaskId),
     /// The task's geometry, which the event `Length` carries.
@@ -95,13 +95,13 @@ enum Subject {
     Recover(Option<TaskId>),
 }
 
-fn subject(body: &EventBody) -> Subject {
+fn topic(body: &EventBody) -> Topic {
     match body {
         EventBody::Start { task }
         | EventBody::Progress { task, .. }
-        | EventBody::Remove { task } => Subject::Progress(*task),
-        EventBody::Length { task, .. } => Subject::Geometry(*task),
-        EventBody::Recover { task } => Subject::Recover(*task),
+        | EventBody::Remove { task } => Topic::Progress(*task),
+        EventBody::Length { task, .. } => Topic::Geometry(*task),
+        EventBody::Recover { task } => Topic::Recover(*task),
     }
 }
 
@@ -204,7 +204,7 @@ impl Announcer {
         let queued = self
             .queue
             .iter()
-            .find(|body| subject(body) == Subject::Progress(task));
+            .find(|body| topic(body) == Topic::Progress(task));
         match queued {
             Some(EventBody::Start { .. }) => Some(0),
             Some(EventBody::Progress { quarters, .. }) => Some(*quarters),
@@ -215,11 +215,11 @@ impl Announcer {
     }
 
     fn push(&mut self, body: EventBody, now: Instant) {
-        let new_subject = subject(&body);
+        let new_topic = topic(&body);
         if let Some(outdated) = self
             .queue
             .iter_mut()
-            .find(|queued| subject(queued) == new_subject)
+            .find(|queued| topic(queued) == new_topic)
         {
             *outdated = body;
             return;

@@ -182,6 +182,7 @@ impl AdminState {
         let mut views =
             hold::collect_entry_views(&self.hold, commander, knows_all_members, age_max).await;
         if !is_config_applied {
+            // The agent's list of entries is out of date, so no entry counts as ready.
             views.iter_mut().for_each(EntryView::mark_list_outdated);
         }
         views

@@ -258,6 +258,8 @@ impl Importer<'_> {
     fn import_listeners(&mut self, map: &YamlNode) {
         let port = self.read_field(map, TOP_LEVEL, "port", "proxy.listen", nonzero_port);
         let ip = self.read_field(map, TOP_LEVEL, "hostIp", "proxy.listen", scalar::ip);
+        // `get` returns an entry, which has the key and its value. `at_path` returns only the
+        // value.
         let entry = map.get("hostIp").or_else(|| map.get("port"));
         if let Some(entry) = entry
             && (port.is_some() || ip.is_some())

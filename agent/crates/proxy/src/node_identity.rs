@@ -78,6 +78,8 @@ impl NodeIdentity {
     /// A registry's refusal looks the same for an expired password as for a role without
     /// permission.
     pub(crate) async fn renew_or_explain_refusal(&self, refused: &UpstreamRequest) -> RefusalCause {
+        // The delegation has the refused password. This copy of the request has it in
+        // `Authorization`.
         let with_password_header = refused.as_sent_by_delegation_owner();
         let Some(refused_password) =
             with_password_header.and_then(|mut request| request.headers.remove(AUTHORIZATION))

@@ -120,6 +120,7 @@ impl Blob {
             self.changed_piece_count.fetch_add(1, Ordering::SeqCst);
         }
         let files = self.files()?;
+        // The reservation of disk space may cover only some pieces, and must include this one.
         self.with_state(|state| state.reservation.want_piece(piece));
         self.reserve_space_blocking(&files)?;
         writeback::begin_buffering(self, &files);
@@ -167,6 +168,7 @@ impl Blob {
     fn buffer_or_write(&self, files: &BlobFiles, piece: VerifiedPiece) -> io::Result<()> {
         let disk_latency = &self.context.disk_latency;
         let store = self.context.store.upgrade();
+        // A transient blob first makes room by freeing the pieces that have been read and hashed.
         self.free_read_pieces(files);
         let is_behind = disk_latency.is_behind(clock::now());
         let fill_limit = self.with_state(|state| {
@@ -221,6 +223,7 @@ impl Blob {
         proof: &PieceProof,
         bytes: &Bytes,
     ) -> Result<(), StoreError> {
+        // A *lost* piece is one that was dropped as corrupt.
         let dropped_count_before = self.with_state(|state| state.lost_piece_count());
         if !self.is_digest_unconfirmed(piece) {
             return self.with_state(|state| state.check_servable_and_touch(piece));

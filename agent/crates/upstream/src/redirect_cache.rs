@@ -62,7 +62,8 @@ impl RedirectCache {
         response
     }
 
-    /// Returns the target of a recent redirect for this URL and these credentials, and its time.
+    /// Returns the target of a recent redirect for this URL and these credentials, and the time of
+    /// that redirect.
     pub(super) fn get(&self, request: &UpstreamRequest) -> Option<(UpstreamTarget, Instant)> {
         self.targets.get(&cache_key(request))
     }
@@ -83,6 +84,7 @@ impl RedirectCache {
 
 fn cache_key(request: &UpstreamRequest) -> RedirectKey {
     (
+        // Unlike `request.url`, this has the `ns` parameter that a pull-through cache gets.
         request.sent_url().to_string(),
         request.credential_hash(),
         request.may_redirect_to_plain_http(),

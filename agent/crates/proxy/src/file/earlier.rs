@@ -46,6 +46,7 @@ pub(super) fn task_in_earlier_release(
     // Of the hints, this hashes only `identifier`, a text with which a client tells apart files
     // that have the same URL. The filter has shortened the URL, but is not hashed itself.
     let mut name = NameHasher::for_version(&url, hints, file_version, length);
+    // This hashes the headers that the response's `Vary` lists, and gives `None` for `Vary: *`.
     // `headers_to_hash_or_seal` returns the request's headers, plus its delegation and its client
     // certificate in the shape of headers.
     name.add_varying_headers(&request.headers_to_hash_or_seal(), response_headers)?;

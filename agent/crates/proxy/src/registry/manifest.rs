@@ -201,6 +201,8 @@ fn identify_manifest(method: &Method, headers: &HeaderMap, bytes: &[u8]) -> Opti
         let digest = docker_content_digest(headers)?;
         let mut hasher = BlobHasher::new(&digest);
         hasher.update(bytes);
+        // The hasher is made for tasks, some of which have no digest to check. Here it compares the
+        // body with `digest`.
         if !hasher.matches_or_has_no_digest(&digest) {
             return None;
         }
@@ -227,6 +229,7 @@ fn prepare_layers(
     }
     let task_and_length = |layer: Descriptor| Some((request.task(layer.digest)?, layer.size));
     blobs.clone().expect_layers(
+        // Prefetching recognises the client's later requests for layers by this value.
         request.prefetch_identity(),
         manifest.layers().filter_map(task_and_length).collect(),
     );

@@ -56,6 +56,8 @@ impl PullIo {
                 if let Some(open) = self.runs.remove(&run) {
                     open.job.abort();
                     if open.is_next_byte_overdue(event_context.now) {
+                        // `ready_at` is the time from which the client's request may be used again.
+                        // The client only moves back in the queue.
                         let ready_at = event_context.now;
                         self.clients.record_failure(&open.client, ready_at);
                     }
@@ -343,6 +345,8 @@ impl PullIo {
         match call {
             Call::PullPiece(request) => {
                 request.registry = Added(self.clients.next_client().map(|next| next.pause_key));
+                // `can_fetch` says that this node could start a run at the upstream, if it got a
+                // lease.
                 if request.can_fetch
                     && self
                         .clients
