@@ -230,7 +230,8 @@ impl RunningAgent {
     /// Fails if a component cannot start.
     pub async fn start(config: &Config) -> anyhow::Result<Self> {
         descriptors::raise_limit();
-        let inheritance = Inheritance::new(InheritedListeners::new())?;
+        let no_systemd_listeners = InheritedListeners::new();
+        let inheritance = Inheritance::new(no_systemd_listeners)?;
         let agent = start_with_retries(&AgentSetup::new(config.clone()), &inheritance).await?;
         agent.serve();
         Ok(agent)

@@ -277,7 +277,7 @@ impl<'a, T: Tracker + 'static> NodeLoop<'a, T> {
         }
     }
 
-    /// Returns the IO side of a task's pull, and a [`EventContext`], through which the methods of
+    /// Returns the IO side of a task's pull, and an [`EventContext`], through which the methods of
     /// [`PullIo`] reach the node.
     fn pull_io_and_event_context(
         &mut self,
@@ -389,6 +389,7 @@ impl<'a, T: Tracker + 'static> NodeLoop<'a, T> {
                         pull.announce(geometry, quarters);
                     }
                 }
+                // `caller` is the member whose call has caused the search, and so is not asked.
                 NodeOutput::Search { task, caller } => {
                     tracing::debug!(%task, "searching the cluster for holders");
                     let search = self.tracker.search.find(task, caller);

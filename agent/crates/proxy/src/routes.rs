@@ -85,6 +85,7 @@ fn identify(
     };
     let identifier = &proxy.pipeline.identifier;
     let body = None;
+    // `FileHints` describe a file beyond its URL, as `darter get` does. A runtime sends none.
     identifier
         .identify(head, body, FileHints::default(), &inbound)
         .ok()
@@ -96,11 +97,11 @@ fn pull_route(proxy: &Proxy, client_request: ClientRequest) -> Option<PullRoute>
         client_request.outage_policy,
     )?;
     let grants = &proxy.pipeline.services().authorizer.outage_grants;
-    let key_of_facts = repository.fact_scope();
+    let scope = repository.fact_scope();
     Some(PullRoute {
         has_node_identity: client_request.node_identity.is_some(),
         node_identity_grantees: grants.node_identity_grantees(&repository),
-        scope: key_of_facts,
+        scope,
         policy: repository.when_registry_down,
         is_trusted: client_request.is_upstream_trusted,
         is_bypassed: client_request.configured_bypass.is_some(),

@@ -291,6 +291,7 @@ fn trust_agent_ca(
             add_ca(entry, &cert_path);
         }
     }
+    // This file is only *partly owned* by `darter node configure`, because others may edit it too.
     plan.files.push(DesiredFile::partly_owned(
         path,
         document.to_string(),

@@ -58,6 +58,9 @@ pub(crate) fn hash_prefix(blob: &Arc<Blob>, files: &Arc<BlobFiles>) {
             // piece was dropped meanwhile, or is dropped here. In the first case, `generation` is
             // out of date, so the blob is neither completed nor poisoned, and both calls return
             // `false`. To *publish* a blob is to move its files from `partial/` to `blobs/`.
+            //
+            // `task().digest()` is the task's ID, from which the hasher derives the expected digest
+            // of the content, if the task has one.
             let is_check_final = if hasher.matches_or_has_no_digest(blob.task().digest()) {
                 publish::mark_complete_and_publish(blob, files, generation)
             } else if let Some(corrupt) = first_corrupt_piece(blob, files) {

@@ -129,7 +129,7 @@ impl BlobReader {
             return None;
         }
         let offset = self.offset;
-        let exit = if self.starts_at_first_byte {
+        let early_end = if self.starts_at_first_byte {
             // The store hashes the pieces in order to check the blob's digest. The caller continues
             // from that hash state, so the read ends at the piece boundary that the hashing has
             // reached. `wait_until_hashed_up_to` returns `None` unless the blob is truncated and
@@ -148,9 +148,9 @@ impl BlobReader {
         } else {
             return None;
         };
-        self.end = exit.offset;
+        self.end = early_end.offset;
         self.is_shortened = true;
-        Some(exit)
+        Some(early_end)
     }
 
     /// Compares the bytes that [`Self::stream_unverified`] has passed on with the stored piece that

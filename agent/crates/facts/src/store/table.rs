@@ -430,7 +430,7 @@ mod tests {
     const GRANTS_MAX: usize = Sizes::DEFAULT.grants_per_repository_max;
 
     const DAY: Duration = Duration::from_secs(24 * 3600);
-    const NO_CREDENTIALS_TTL: Option<Duration> = None;
+    const UNSET_CREDENTIALS_TTL: Option<Duration> = None;
 
     /// An `is_in_use` for `evict`.
     fn none_in_use(_: &Scope, _: &Subject) -> bool {
@@ -552,8 +552,8 @@ mod tests {
         ] {
             put(&mut table, "a", subject, granted_at(1));
         }
-        assert!(!table.expire_grants(NO_CREDENTIALS_TTL, at(0).plus(DAY)));
-        assert!(table.expire_grants(NO_CREDENTIALS_TTL, at(1).plus(DAY)));
+        assert!(!table.expire_grants(UNSET_CREDENTIALS_TTL, at(0).plus(DAY)));
+        assert!(table.expire_grants(UNSET_CREDENTIALS_TTL, at(1).plus(DAY)));
         assert_eq!(table.scopes()[&scope("a")].len(), 2);
     }
 
@@ -576,7 +576,7 @@ mod tests {
         pull(&mut table, "b", 1);
         let later = at(1).plus(365 * DAY);
         table.expire_grants_of_absent_images(|digest| *digest == Digest::Sha256(hash(0)), later);
-        table.expire_grants(NO_CREDENTIALS_TTL, later);
+        table.expire_grants(UNSET_CREDENTIALS_TTL, later);
         let left: Vec<_> = table.scopes().values().flat_map(BTreeMap::keys).collect();
         assert_eq!(left, [&access(0), &image_on_node_grant]);
         table.expire_grants(Some(7 * DAY), later);
