@@ -62,8 +62,8 @@ pub enum OpeningFrame {
     /// The next frame is a request about images by name, which the agent's `images` crate defines.
     Images,
     /// A message about wrong bytes. The response is one `bool`: whether the responder has recorded
-    /// the notice (`WrongBytesServed`), refuses the request (`IsResumeRefused`), or has discarded a
-    /// copy (`WrongPieces`).
+    /// the notice (`WrongBytesServed`), finds that the client must not resume its download
+    /// (`IsResumeRefused`), or has discarded a copy (`WrongPieces`).
     WrongBytesNotice(DamageNotice),
     /// Requests consecutive pieces on a turn that [allows
     /// it](crate::upload::TurnTicket::allows_batch). The response begins like that to

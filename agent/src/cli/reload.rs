@@ -68,6 +68,7 @@ pub async fn reload(args: &ReloadArgs) -> anyhow::Result<()> {
         .args(words)
         .current_dir(fs::read_link(proc_dir.join("cwd"))?)
         .env("HANDOVER_DIR", std::path::absolute(&args.handover_dir)?)
+        // This variable has the effect of `darter agent --take-over`.
         .env("TAKE_OVER", "true")
         .stdout(Stdio::piped())
         .spawn()?;

@@ -49,6 +49,7 @@ impl<T> MemberResponse<T> {
 /// Returns `members` in the order in which they rank as homes of a task, best first.
 #[must_use]
 pub fn in_rendezvous_order(members: &BTreeMap<NodeId, Member>, task: &TaskId) -> Vec<Member> {
+    // A member's `role` says whether it is a seed. Seeds rank first.
     let ids = rendezvous::rank_as_homes(
         task,
         members.values().map(|member| (member.id, member.role)),

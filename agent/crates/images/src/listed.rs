@@ -2,7 +2,7 @@
 //! access to containerd's socket.
 //!
 //! The list is not updated while the agent runs, so the agent never relies on it to serve a client.
-//! It only decides which images `darter images` shows, and which ones the agent asks their
+//! The list only decides which images `darter images` shows, and which ones the agent asks their
 //! registries to confirm (see the module `confirm`).
 
 use std::cmp::Reverse;

@@ -95,6 +95,7 @@ fn node_configure_args(args: &ContainerdArgs) -> NodeConfigureArgs {
         mirrors_only: is_crio,
         as_proxy: false,
         no_proxy: Vec::new(),
+        // `probe` and `pull` would each name an image with which to test the agent.
         probe: None,
         pull: None,
         // The agent starts after this init container, so `force` skips the probe of the agent.

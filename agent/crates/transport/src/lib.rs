@@ -167,6 +167,8 @@ impl Transport {
                 tls_configs,
                 (
                     timing,
+                    // If a stream that this agent has opened receives nothing for this long, later
+                    // streams to that peer use QUIC.
                     selection::first_byte_timeout(mode, timing.silence_timeout),
                 ),
                 metrics.clone(),

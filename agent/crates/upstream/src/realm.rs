@@ -127,6 +127,7 @@ impl Upstream {
                 ..self.target(&head.uri)?
             };
             let request = Outgoing {
+                // The purpose decides the timeouts of the connection.
                 purpose: Purpose::TokenOrProbe,
                 target: &target,
                 method: &head.method,

@@ -162,6 +162,8 @@ impl Resumption {
         length: u64,
         sizes: &Sizes,
     ) -> Option<Self> {
+        // `may_resume` says that the client could append this range to bytes from an earlier
+        // response, without verifying the result.
         if !intent.may_resume || range.start == 0 || range.end != length {
             return None;
         }

@@ -120,6 +120,7 @@ fn to_located_image(image: Image) -> Option<LocatedImage> {
         // find this node's copy there, both by its digest and by its name.
         is_shared_by_digest: true,
         shared_digest_for_name: Some(top_manifest),
+        // This field says whether the image's node is too old to send its facts for a forecast.
         is_on_member_of_old_release: false,
     })
 }

@@ -70,6 +70,8 @@ impl PullIo {
         let should_share_parts =
             self.status.has_had_neighbours && !has_holder && request_for_parts.is_some();
         let may_be_transient = lock(&pull_handle.readers).len() == 1 && !should_share_parts;
+        // The node changes the pull, and the closure changes the blob in the cache. If either
+        // declines, both stay as they are, and the result is `false`.
         if may_be_transient
             && node.make_transient(task, || pull_handle.blob.make_transient(), clock::now())
         {
