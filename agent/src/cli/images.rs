@@ -61,6 +61,7 @@ pub async fn images(args: &ImagesArgs) -> anyhow::Result<ExitCode> {
     } = parse(&listing_json)?;
     if let Some(image) = &args.release {
         let name = parse_image_reference(image)?.full_name();
+        // `kept` is the number of nodes that keep an image.
         let is_kept = images
             .iter()
             .any(|image| image.name == name && image.kept > 0);

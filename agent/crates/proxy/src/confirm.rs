@@ -35,6 +35,7 @@ impl Registries for Proxy {
         let identifier = &self.pipeline.identifier;
         let identify = |request| {
             let body = None;
+            // `FileHints` describe a file beyond its URL, as for `darter get`. A manifest has none.
             identifier.identify(request, body, FileHints::default(), &confirmation_inbound())
         };
         let Some(Ok((client_request, _pull_through_request))) =

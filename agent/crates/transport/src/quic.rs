@@ -132,7 +132,8 @@ pub(super) struct UdpEndpoint {
     pub(super) socket: Arc<dyn AsyncUdpSocket>,
 }
 
-/// Returns the QUIC configuration for accepted connections.
+/// Returns the QUIC configuration for accepted connections. If quinn cannot use `tls`, the error is
+/// a `CertifyError`, as after a failure to create the agent's certificate.
 pub(super) fn server_config(
     tls: rustls::ServerConfig,
     timing: &Timing,

@@ -152,6 +152,7 @@ fn agent_realm(request: &RegistryRequest<'_>, registry_realm: Option<Uri>) -> Op
         // This binds the URL to the client's credentials outside `Authorization`, such as a cookie.
         client_signature: keys.client_signature(&client_request.upstream_request),
     });
+    // `realm_origin` is the scheme and host at which this client can reach the agent's realm.
     Some(format!("{}{path}", client_request.realm_origin.as_ref()?))
 }
 
