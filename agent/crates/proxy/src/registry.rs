@@ -156,6 +156,8 @@ impl Adapter for RegistryRequest<'_> {
                 challenges.record_challenges(self.client_request, self.path, challenge);
             }
             if let Some(denial) = Denial::classify(self, failure) {
+                // The node identity may have lost its access too, which is checked in the
+                // background.
                 identity_grants::check_after_refusal(self);
                 withdraw::forget_denied_grant_or_item(self, denial).await;
             }
@@ -185,6 +187,8 @@ impl Adapter for RegistryRequest<'_> {
             _ if self.path.is_blob_or_manifest() => SILENCE_TIMEOUT,
             _ => return None,
         };
+        // The prefix is usually empty. It lets a server such as Artifactory host several
+        // registries.
         let root = format!("{}/v2/", self.path.prefix);
         let principal = self.principal();
         // If the agent is a mirror and its pull-through cache fails, the client *falls back*: it
@@ -411,6 +415,8 @@ async fn serve_and_record_manifest(request: &RegistryRequest<'_>) -> Outcome {
         .filter(|resolved_tag| matches_request(resolved_tag.digest))
     {
         request.record_image_name(resolved_tag.digest);
+        // For a trusted registry, this records a fact with the repository's name as image names
+        // spell it. The list of this node's images needs that fact.
         request.record_repository_name();
         // A password may be able to read a manifest but not its blobs, so a blob is checked too.
         background_checks::check_blob_access(request, resolved_tag);

@@ -85,7 +85,8 @@ impl BlobFiles {
         PieceMidstates::decode(record, digest, self.geometry.piece_length(piece) as usize)
     }
 
-    /// Returns the offset of a piece's record in the journal.
+    /// Returns the offset of a piece's record in the journal. The slots begin after the journal's
+    /// other kind of records, which have the proofs of the pieces.
     fn slot_offset(&self, piece: PieceIndex) -> u64 {
         journal::records_end(&self.geometry) + u64::from(piece.0) * RECORD_BYTES as u64
     }

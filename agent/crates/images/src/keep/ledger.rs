@@ -116,7 +116,8 @@ impl KeepLedger {
             .collect()
     }
 
-    /// Returns all kept blobs with their lengths in bytes.
+    /// Returns all kept manifests and blobs with their lengths in bytes. Each is under the task
+    /// that its digest alone names, and never under a task that belongs to one repository.
     pub(super) fn blobs(&self) -> BTreeMap<TaskId, u64> {
         self.orders_except_releases()
             .flat_map(|order| &order.image.contents)

@@ -48,6 +48,7 @@ pub(super) fn hosts_lookup_if_table_suffices(
             .then(|| WILDCARD.to_owned()),
     );
     lacking_agent.retain(|name| !is_agent_first(name));
+    // `settings` is containerd's configuration, and `setup.config` is the agent's.
     let credentials = ContainerdCredentials::from_settings(settings, &setup.config)?;
     // Whether containerd's configuration has credentials for a registry that is to use the agent.
     let needs_credentials = credentials.hosts().any(|host| {

@@ -76,6 +76,8 @@ pub(crate) enum PullEvent {
     Snapshot(oneshot::Sender<PullSnapshot>),
     /// A write to the cache has failed.
     StoreFailed(Box<StoreError>),
-    /// The blob's status has changed, or the agent is stopping.
+    /// The blob's status in the cache has changed, for example to complete or poisoned, or the
+    /// agent is stopping. The event is also sent when the cache drops a piece as corrupt. It only
+    /// wakes the node's loop, which then checks whether the pull is over.
     BlobStatusChangedOrStopping,
 }
