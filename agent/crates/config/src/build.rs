@@ -396,6 +396,7 @@ fn read_cache(reader: &mut TreeReader<'_>) -> Option<CacheConfig> {
             scrub_interval => Ok(scrub_interval),
         });
     let held_folders_dir = reader.nullable_value_or_default("cache.folders", scalar::absolute_path);
+    // This file lists the host's mounts, which show the held folders that pods still use.
     let mount_table = reader.nullable_value_or_default("cache.mount_table", scalar::absolute_path);
     let write_buffer_bytes = reader.value_or_default("cache.write_buffer", scalar::size);
     let write_delay = reader.value_or_default("cache.write_delay", quantity::duration);

@@ -243,6 +243,7 @@ impl ClientRequest {
     /// Returns whether the client's credentials were removed, because they are meant for another
     /// server.
     pub(crate) fn withholds_client_credentials(&self) -> bool {
+        // `Anonymous` is like `Withheld`, but the agent also gets an anonymous token if asked to.
         matches!(
             self.upstream_request.auth.credentials,
             Credentials::Withheld | Credentials::Anonymous
@@ -310,6 +311,7 @@ pub(crate) struct RawRequest {
     pub(crate) body: Option<UpstreamRequestBody>,
     pub(crate) hints: FileHints,
     pub(crate) quirks: Quirks,
+    /// The scheme by which the client has reached the agent, or a gateway in front of it.
     pub(crate) client_scheme: &'static str,
 }
 

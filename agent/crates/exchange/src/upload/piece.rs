@@ -1,9 +1,9 @@
 //! Sends a piece, or a *batch* of consecutive pieces, to a peer that has a turn.
 //!
 //! Two kinds of [`VerificationShortcuts`] may go along, which make a piece cheaper to verify.
-//! *Midstates* are internal states of SHA-256 within a piece, so that its sections can be hashed in
-//! parallel. A piece's *proof* is a signature over its hash, by the member that fetched it from the
-//! upstream. A *voucher* is one signature for the proofs of a whole batch.
+//! *Midstates* are internal states of SHA-256 within a piece, so that its eighths, or *slices*, can
+//! be hashed in parallel. A piece's *proof* is a signature over its hash, by the member that
+//! fetched it from the upstream. A *voucher* is one signature for the proofs of a whole batch.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -149,6 +149,7 @@ impl Uploader {
             let downloaded_from = None;
             FinishedSpan::for_pieces("give a piece", pieces, downloaded_from, duration)
         };
+        // The span belongs to the trace of the peer's pull.
         context.traces.record_child_span(&task, peer, span);
         context
             .metrics

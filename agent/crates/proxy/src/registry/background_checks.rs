@@ -1,5 +1,7 @@
 //! Gets grants for those blobs and manifests of an image that a client skips, because its runtime
 //! already has them. In an outage, a new node with the same credentials needs those grants.
+//!
+//! A [`ResolvedTag`] describes a manifest or an index: its digest, media type and length.
 
 use darter_common::image::manifest_accept_header;
 use darter_common::registry::{Resource, sibling_url};
@@ -115,6 +117,7 @@ pub(super) async fn check_platform_access(request: &RegistryRequest<'_>, index: 
         state.access_checks.spawn(async move {
             let (repository, ..) = &key;
             authorizer.check(&upstream_request, repository, item).await;
+            // A cached grant counts even if it has expired, or the client has been refused since.
             let was_granted = authorizer
                 .granted_at_even_if_ended(&upstream_request, repository, item)
                 .is_some();
