@@ -78,6 +78,8 @@ pub(crate) fn repositories<'a>(
         }
     }
     let mut found = Vec::new();
+    // `read_all` locks the table of this node's facts while its callback runs, so the loop works on
+    // a copy.
     for (scope, facts) in facts.read_all(Clone::clone) {
         if !facts.values().any(|fact| manifest_of(fact).is_some()) {
             continue;
@@ -159,6 +161,7 @@ impl PulledRepository {
             };
             let is_recent_tag = name.tag().is_some() && is_recent(fact.confirmed_at);
             let image = self.locate(name, root, holdings, entries);
+            // Unlike `last_value`, `value` hides a value that has been withdrawn.
             let is_withdrawn = fact.value().is_none();
             let has_complete_platform = !image.complete_manifests.is_empty();
             if has_complete_platform || (!is_withdrawn && (image.has_root || is_recent_tag)) {

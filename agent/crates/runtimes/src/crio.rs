@@ -134,6 +134,8 @@ pub(super) fn plan(setup: &RuntimeSetup<'_>) -> anyhow::Result<RuntimePlan> {
         {
             continue;
         }
+        // If the closure fails, the plan lists this registry as refused, and the loop goes on to
+        // the next one.
         plan.add_or_refuse_registry(setup, host, |plan| {
             let mirror =
                 mirror.ok_or_else(|| missing_mirror(&setup.config, std::slice::from_ref(host)))?;
@@ -223,6 +225,7 @@ pub(super) fn plan(setup: &RuntimeSetup<'_>) -> anyhow::Result<RuntimePlan> {
 /// of the agent's CA.
 fn add_proxy(setup: &RuntimeSetup<'_>, plan: &mut RuntimePlan) -> anyhow::Result<()> {
     let root = &setup.root;
+    // `identity` is the CA with which the agent intercepts TLS, or one certificate for all hosts.
     let Some(identity) = &setup.config.hijack.identity else {
         return Ok(());
     };

@@ -67,7 +67,7 @@ impl UploadSignals {
 impl<T: Tracker + 'static> NodeLoop<'_, T> {
     pub(super) fn handle_peer_request(&mut self, request: PeerRequest) {
         let node = &mut self.node;
-        let cluster_view = &*self.node_view;
+        let node_view = &*self.node_view;
         let now = clock::now();
         match request {
             PeerRequest::Call(peer, call, reply) => self.dispatch_call(peer, *call, reply),
@@ -76,34 +76,26 @@ impl<T: Tracker + 'static> NodeLoop<'_, T> {
                 drop(reply.send(self.answer_session_offer(peer, peer_offer, stream)));
             }
             PeerRequest::RequestTurn(peer, task, peer_stored_piece_count, reply) => {
-                let ticket = node.handle_turn_request(
-                    peer,
-                    task,
-                    peer_stored_piece_count,
-                    cluster_view,
-                    now,
-                );
+                let ticket =
+                    node.handle_turn_request(peer, task, peer_stored_piece_count, node_view, now);
                 drop(reply.send(ticket.map(|ticket| self.uploads.register_queued_turn(ticket))));
             }
             // This node's limit on upload bandwidth is delaying the message that gives the peer
             // this turn.
             PeerRequest::TurnDelayed(ticket) => node.handle_turn_delayed(ticket, now),
-            PeerRequest::DeclineTurn(ticket) => {
-                node.handle_turn_passed_up(ticket, cluster_view, now)
-            }
+            // The peer does not want the turn, or has closed its stream.
+            PeerRequest::DeclineTurn(ticket) => node.handle_turn_passed_up(ticket, node_view, now),
             PeerRequest::UseTurn(peer, task, ticket, pieces, reply) => {
                 let accepted =
-                    node.handle_piece_request(peer, task, ticket, pieces, cluster_view, now);
+                    node.handle_piece_request(peer, task, ticket, pieces, node_view, now);
                 drop(reply.send(accepted.map(|()| self.uploads.register_used_turn(ticket))));
             }
             PeerRequest::Uploaded(ticket, duration) => {
-                node.handle_uploaded(ticket, duration, cluster_view, now);
+                node.handle_uploaded(ticket, duration, node_view, now);
                 self.uploads.stop(ticket);
                 self.update_upload_slots_metric();
             }
-            PeerRequest::UploadFailed(ticket) => {
-                node.handle_upload_failed(ticket, cluster_view, now)
-            }
+            PeerRequest::UploadFailed(ticket) => node.handle_upload_failed(ticket, node_view, now),
         }
     }
 

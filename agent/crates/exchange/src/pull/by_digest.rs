@@ -55,6 +55,7 @@ pub(super) fn record_parts_or_excerpt(pulls: &Arc<Pulls>, task: TaskId, length: 
         return;
     }
     let split_tasks = pulls.reads.split_tasks();
+    // `sizes` returns the settings that say how tasks are split, such as the length of a part.
     let is_new_entry = split_tasks.insert(task, length, pulls.sizes());
     if !is_new_entry {
         return;

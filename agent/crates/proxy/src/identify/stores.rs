@@ -38,7 +38,8 @@ impl S3Stores {
         if self.default.as_ref() == Some(&server) {
             return Ok(Some(server));
         }
-        // A pattern without a port allows only the standard ports of HTTP and HTTPS.
+        // `authority` leaves out the scheme's default port, so `http` on port 80 becomes `https` on
+        // port 443. For `is_allowed_by`, a pattern without a port covers only those two ports.
         let store_with_tls = Server::https(&server.authority()).ok().filter(|store| {
             self.default.as_ref() == Some(store)
                 || self

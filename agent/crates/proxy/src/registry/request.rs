@@ -425,6 +425,8 @@ impl<'a> RegistryRequest<'a> {
             return;
         };
         let media_type = resolved_tag.media_type;
+        // `accepts_index_for` looks for the type of index that goes with `media_type`: an OCI index
+        // for the OCI types, and otherwise a Docker manifest list.
         let is_for_index_clients =
             accepts_index_for(self.client_request.headers(), media_type) || media_type.is_index();
         let subject = if is_for_index_clients {
