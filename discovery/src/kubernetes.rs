@@ -235,6 +235,8 @@ impl<K: SeedObject> ApiServer<K> {
                 .insert(connect(self.query.kubeconfig.as_deref()).await?)
                 .clone(),
         };
+        // `K` has only the fields that this crate reads. `K::Kind` is the complete type from
+        // `k8s_openapi`, which knows the path.
         let (path, label_selector) = match &self.query.what {
             WatchedKind::Service { namespace, service } => {
                 let namespace = namespace.as_deref().unwrap_or(client.default_namespace());

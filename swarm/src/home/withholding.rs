@@ -1,5 +1,6 @@
 //! Detects fetchers that withhold a piece that only they hold, deliberately or because their disk
-//! hangs. A *fetcher* is the member that got the piece from the upstream, under a lease.
+//! hangs. A *fetcher* is the member that got the piece from the upstream, under a lease. A `Swarm`
+//! is the home's state for one task.
 
 use std::time::Instant;
 
@@ -32,12 +33,13 @@ impl Swarm {
         let Some(fetched_at) = self.fetched_at(piece) else {
             return;
         };
+        // This is how long an honest fetcher may take to pass a piece on to a second member.
+        let timeout = self.pass_on_timeout();
         // A member that had registered before the fetch has been able to get the piece since the
         // fetch, so its wait counts from then. For a member that has registered later, the wait
         // counts from its first call that lists the piece as lacking, at `overdue_since`. A piece
         // normally becomes urgent only after a reader has waited `times::SILENCE` for it, so that
         // time is added to the wait.
-        let timeout = self.pass_on_timeout();
         let has_waited = self.had_registered_by(requester, fetched_at)
             || now + times::SILENCE >= overdue_since + timeout;
         if !has_waited || now < fetched_at + timeout {

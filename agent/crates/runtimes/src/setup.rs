@@ -198,6 +198,8 @@ impl RuntimeSetup<'_> {
         let covers_whole_runtime = self.args.registries.is_empty()
             || self.args.selects_all_registries()
             || self.args.runtime == RuntimeKind::Crio;
+        // This removes the matching registries from each problem, and then any problem that has no
+        // registry left.
         saved.drop_registries(|runtime, registry, _evidence| {
             let is_selected = registry
                 .parse()

@@ -64,6 +64,7 @@ impl Midstates {
         let remainder = &piece[LANES * slice_length(piece.len())?..];
         let mut states = starts.map(state_from_bytes);
         let (blocks, _) = piece.as_chunks();
+        // This divides the blocks evenly among the eight states, and skips those left over.
         compress_lanes(&mut states, blocks);
         // The blocks that do not divide evenly belong to the last slice.
         let (remaining_blocks, _) = remainder.as_chunks();

@@ -242,6 +242,7 @@ impl Store {
             return Err(StoreError::Poisoned);
         }
         let store = Arc::clone(self);
+        // This builds the journal's section for midstates, starting from an empty one.
         let encoded_midstates = midstate_records.write_into(Vec::new());
         let held_file_location = None;
         self.context
@@ -350,6 +351,7 @@ impl Store {
         let geometry = *blob.geometry();
         let directory = &self.context.directory;
         let read_error = |error| self.runtime_read_error(error);
+        // If the id includes an upstream, `open_runtime_blob` takes the content's digest from it.
         let runtime_file = directory.open_runtime_blob(task.digest());
         let runtime_metadata = runtime_file
             .and_then(|file| file.metadata())
