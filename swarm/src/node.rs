@@ -155,6 +155,9 @@ impl Node {
             ..
         } = output
         {
+            // A call or a request to open a session (`OfferSession`) is leaving. This records how
+            // many packets its recipient has sent so far, since any further packet shows that the
+            // recipient is alive.
             self.record_sent(number, node_view);
         }
         Some(output)

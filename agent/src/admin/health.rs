@@ -187,9 +187,9 @@ impl NodeHealth {
         let misses = &admin.metrics.misses;
         let is_too_old = |at: SystemTime| at.elapsed().is_ok_and(|ago| ago > MISS_WINDOW);
         // An image that was loaded from a file or built on this node looks like one that was pulled
-        // without the agent. Such images are expected if `cache.runtime_socket` is set, because
-        // that setting lets the agent find them. Then layers that the agent has not served are no
-        // problem once any client has used the agent.
+        // without the agent. Such images are expected (`expects_unpulled_images`) if
+        // `cache.runtime_socket` is set, because that setting lets the agent find them. Then layers
+        // that the agent has not served are no problem once any client has used the agent.
         let may_be_local_image = admin.expects_unpulled_images && misses.has_seen_client();
         // If some blobs do not fit the cache, a bypass stays a problem even after the swarm has
         // served another layer. A blob that exceeds the cache can still pass through it in parts.

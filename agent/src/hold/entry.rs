@@ -202,7 +202,8 @@ impl HeldEntry {
         let began_at = Instant::now();
         self.update_state(|state| state.progress = Some(progress.clone()));
         // `entry_id` changes with the entry's name, source and options, such as its file patterns.
-        // `content_id` stays the same if only the name or a model's revision changes.
+        // `content_id` identifies the image, model or file. It stays the same if the entry is
+        // renamed, or names another branch, tag or commit of the same model.
         let mut record = HoldRecord {
             entry_id: entry_id(&self.entry),
             content_id: content_id(&self.entry),
@@ -372,6 +373,7 @@ impl HeldEntry {
                 let resumption =
                     Resumption::load(context, name, progress, &self.record, record).await?;
                 let mut download = Download::new(context, name, &job.client, progress).await?;
+                // This tells the download which files the node has from the previous revision.
                 download.set_previous_if_same_source(&self.record, record);
                 record.files =
                     folder::fetch(&download, &Revision::from_url(url), &resumption).await?;

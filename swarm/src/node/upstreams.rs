@@ -46,6 +46,8 @@ impl Node {
         if sample == UpstreamSample::default() {
             return false;
         }
+        // `download_rate` measures the node's rate over short windows of time, to tell when the
+        // peers are slow.
         self.download_rate.window_bytes_from_upstreams += sample.bytes;
         let pulls_of_controller = self
             .pulls
@@ -79,6 +81,8 @@ impl Node {
     /// because of the limit on concurrent runs may then resume. Returns the indices of the pulls
     /// that resume. If the limit allows one more run, the oldest waiting pull gets it.
     pub(super) fn resume_pulls_within_run_limits(&mut self, now: Instant) -> Vec<usize> {
+        // A pull's `run_count_told_to_pulls` is the number of its own runs, as the other pulls were
+        // last told it.
         let mut run_counts_by_controller: BTreeMap<UpstreamKey, usize> = BTreeMap::new();
         for active in &self.pulls {
             *run_counts_by_controller

@@ -112,7 +112,8 @@ async fn write_and_test(
         ..0,
         refused.map(|(names, error)| Problem::from_error(error, names)),
     );
-    // One entry of `plan.refused` may name several registries, separated by commas.
+    // One entry of `plan.refused` may name several registries, separated by commas. In place of a
+    // name, it may have a label such as "all registries".
     let is_refused = |name: &str| {
         let mut names = plan.refused.iter().flat_map(|(names, _)| names.split(", "));
         names.any(|refused| refused == name)
@@ -120,7 +121,8 @@ async fn write_and_test(
     setup.includes_unnamed_registries &=
         !is_refused(ALL_REGISTRIES_LABEL) && !is_refused(UNNAMED_REGISTRIES_LABEL);
     // A registry may be refused under its host, or under the name that it has in image references,
-    // such as `docker.io`.
+    // such as `docker.io`. The registries in `left_to_operator` must be configured by hand, but do
+    // not count as refused.
     setup.registries.retain(|host| {
         !plan.left_to_operator.contains(host)
             && !is_refused(&host.to_string())

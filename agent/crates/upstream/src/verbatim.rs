@@ -29,6 +29,7 @@ impl Upstream {
         file_length: u64,
     ) -> Result<FollowedResponse, UpstreamError> {
         let mut target = self.target(&request.url)?;
+        // This makes `send_retrying_once` send the signed headers unchanged, including `Host`.
         target.is_verbatim = true;
         let mut headers = request.headers.clone();
         if verbatim == VerbatimHeaders::ExceptRange {
@@ -42,6 +43,7 @@ impl Upstream {
         }
         strip_hop_by_hop(&mut headers);
         let outgoing = Outgoing {
+            // The purpose decides which kind of connection is used, and so its timeouts.
             purpose: Purpose::ContentOrAccessCheck,
             target: &target,
             method: &Method::GET,

@@ -41,6 +41,8 @@ impl PullIo {
         let duration = clock::since(self.status.started_at);
         let names = [snapshot.short_name.clone(), snapshot.name.clone()];
         let summary = stats.summarize(names, snapshot.bytes, duration);
+        // `entry` is this pull's entry in the table of running pulls. Its field `pulls` has the
+        // state that all pulls of this node share.
         let pulls = &self.entry.pulls;
         ended::report(pulls, &self.id().task, summary, outcome, Some(snapshot));
     }

@@ -63,7 +63,7 @@ impl PullIo {
             // even of another pull, delays this piece too, because the node limits its runs.
             Wait::Upstream
         } else if has_neighbours {
-            // The other downloads are those of the neighbours. None of them has the piece yet.
+            // The neighbours are downloading the blob too, and none of them has the piece yet.
             Wait::DownloadByPeers
         } else {
             // The home has replied. Usually this node is still connecting to the holders that the
