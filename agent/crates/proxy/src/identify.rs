@@ -146,8 +146,11 @@ impl RequestIdentifier {
     /// that into plain HTTP. The port uses the same name if it leads to the same server. In an
     /// outage, its clients then find the facts of those other pulls.
     pub(crate) fn registry_of_mirror_port(&self, remote: Server) -> Option<Server> {
+        // `api_server` replaces `docker.io` with the host of its API.
         let configured = mirror::api_server(remote).ok()?;
         let with_https = Server::https(&configured.authority()).ok()?.url("/")?;
+        // `with_remote_scheme` refers to the setting `registry_mirror.remote`, and not to this
+        // function's `remote`. If that setting has the same host and port, its scheme is used.
         let as_others_name_it = self
             .mirror
             .with_remote_scheme(&with_https)

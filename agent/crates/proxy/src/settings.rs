@@ -212,6 +212,8 @@ pub fn proxy(config: &Config) -> anyhow::Result<ProxySettings> {
         chain: identity.chain.clone(),
         key: identity.key.expose().clone_key(),
     };
+    // These are the patterns of `hijack.hosts` that the CA may sign for, and the entries of
+    // `registries` that match those patterns.
     let hosts = config.intercepted_hosts();
     let hijack_identity = config.hijack.identity.as_deref();
     let hijack = hijack_identity.map(|identity| HijackSettings {

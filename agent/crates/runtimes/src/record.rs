@@ -4,6 +4,9 @@
 //! A record in `/etc/darter/node/` holds the old and new contents of each file. It is saved before
 //! the first file is touched, so an interrupted run can be undone too. An undo never touches a file
 //! that somebody has edited since this command wrote it.
+//!
+//! All recorded paths are those of the host. `FsRoot` gives access to the host's file system, which
+//! this process may see below another directory than `/`.
 
 use std::fs;
 use std::io;

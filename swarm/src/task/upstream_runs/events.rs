@@ -112,6 +112,8 @@ impl Downloader {
         let pull = PullState {
             conditions,
             stored_piece_count: self.stored_pieces().count(),
+            // `is_behind_other_pulls` means that the pull has recently waited for a peer or a
+            // download slot that another pull of this node was using.
             has_reason_not_to_fetch: self.has_all_wanted_pieces()
                 || self.is_prefetch_suspended()
                 || self.stalled.is_behind_other_pulls(now),

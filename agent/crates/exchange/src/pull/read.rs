@@ -98,6 +98,7 @@ impl Pulls {
         range: Range<u64>,
     ) -> Result<BlobStream, PullError> {
         let read = TaskRead::FromPeers(task, length, range);
+        // With `ExactTaskReader`, a read that fails does not continue in another form.
         RangeReader::open(self.clone(), read, Consumer::ExactTaskReader).await
     }
 

@@ -454,6 +454,7 @@ impl Dfget {
                 TransferEvent::GaveUpOnAgent(_, cause) | TransferEvent::Retrying(cause) => {
                     log.write_line(Level::Warn, &cause.to_string())
                 }
+                // These events say whether the download starts over or continues a partial file.
                 TransferEvent::Restarted | TransferEvent::Resumed(_) => {}
             }
         };
