@@ -5,9 +5,9 @@
 //!    have, from the sender's *stripe*, which is its share of the pieces (see the module
 //!    `stripes`). Otherwise several holders would send the same pieces.
 //! 2. The blob's first piece, if a reader is waiting for it. No client can start without it.
-//! 3. The piece that the sender suggests with its turn, if no other neighbour offers it. Otherwise
-//!    the sender's uplink would carry pieces that other members could send, and delay the piece
-//!    that only this sender can supply.
+//! 3. The piece that the sender suggests with its turn, if no other neighbour offers it. Without
+//!    this preference, the sender's uplink would carry pieces that other members could send, and
+//!    delay the piece that only this sender can supply.
 //! 4. A piece that a reader has been waiting for, so that clients can stream.
 //! 5. The rarest piece, so that neighbours have something to exchange. Ties are broken at random,
 //!    or in reading order if all neighbours have the piece.
@@ -406,6 +406,8 @@ impl Downloader {
             let awaited = self.first_awaited_piece(peer, &wanted, Duration::ZERO, now);
             return awaited.or_else(|| self.neighbours.get(&peer)?.offered_among(&wanted).next());
         }
+        // This applies only if `peer` has the whole blob and the blob has stripes. The search in
+        // the peer's stripe starts at `suggested`.
         if let Some(piece) = suggested
             .and_then(|suggested| self.awaited_or_stripe_piece(peer, suggested, &wanted, now))
         {
@@ -432,6 +434,8 @@ impl Downloader {
     /// The pieces that this pull wants, and that are neither stored nor on their way from a peer or
     /// the upstream.
     pub(super) fn pieces_to_request(&self) -> Cow<'_, Bitmap> {
+        // `unwanted` has the pieces that no reader wants, and is `None` if the whole blob is
+        // wanted.
         if self.upstream_runs.is_idle() && self.pieces.unwanted().is_none() {
             return Cow::Borrowed(self.pieces.missing_and_unrequested());
         }

@@ -267,6 +267,7 @@ impl OutagePull<'_> {
         };
         let audience = |availability: Availability| match availability {
             Ok(granted) => granted.audience(),
+            // This is `Nobody`, or `Unknown` for a gap that only makes the forecast uncertain.
             Err(gap) => gap.audience(),
         };
         OutageForecast {
@@ -361,7 +362,8 @@ impl OutagePull<'_> {
         let mut client_grantees = self.facts.grantees_with_credentials(&self.route.scope);
         client_grantees.retain(|grantee| !node_identity_grantees.contains(grantee));
         let short_lived_mark = FactValue::Text(SHORT_LIVED_PASSWORD_MARK.to_owned());
-        // `Subject::Access` is a grantee's grant for the whole repository.
+        // `Subject::Access` is a grantee's grant for the whole repository. A fact keeps its
+        // `last_value` even after a withdrawal.
         let is_short_lived = |grantee: &Grantee| {
             self.fact(Subject::Access(*grantee)).last_value.as_ref() == Some(&short_lived_mark)
         };
@@ -459,6 +461,7 @@ mod tests {
                 server: "https://r.example:443".into(),
                 repository: "a".into(),
             },
+            // Under this policy, a client needs a grant.
             policy: WhenRegistryDown::Seen,
             is_trusted: true,
             is_bypassed: false,

@@ -313,6 +313,8 @@ impl Proxy {
                 is_pass_through_mode: matches!(kind, ListenerKind::PassThrough),
                 mirror_port_registry: match kind {
                     ListenerKind::Mirror(registry) => {
+                        // This is the same registry, with the scheme under which containerd's pulls
+                        // store its facts.
                         self.pipeline.identifier.registry_of_mirror_port(registry)
                     }
                     _ => None,

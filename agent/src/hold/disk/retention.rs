@@ -63,9 +63,10 @@ struct OldRevision {
     age: Duration,
     /// Whether this sweep is the first to see it as old.
     is_first_sweep: bool,
-    /// Whether its entry has no current revision. That happens when the operator has renamed the
-    /// entry, and when one of its files was found damaged. The entry's next revision may reuse the
-    /// files of this old revision.
+    /// Whether its entry's last fetch made a folder, but the entry has no current revision now.
+    /// That happens when the operator has renamed the entry, changed what it names or removed it,
+    /// and when one of its files was found damaged. The entry's next revision, if there is one, may
+    /// reuse the files of this old revision.
     awaits_next_revision: bool,
     /// Whether the node has rebooted since the revision was replaced.
     has_rebooted: bool,

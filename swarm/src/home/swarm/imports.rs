@@ -118,6 +118,7 @@ impl Swarm {
 
     /// Returns the pieces that the caller can get only from other zones.
     pub(super) fn pieces_only_in_other_zones(&self, call: &ZoneRequest<'_>) -> Bitmap {
+        // `Bitmap::pieces` is the number of the blob's pieces, whether they are in the set or not.
         let mut only_in_other_zones = Bitmap::new(call.available_in_zone.pieces());
         for piece in call.available_in_zone.missing() {
             if self.usable_holder_count(piece, call.distrusted) > 0 {

@@ -55,7 +55,8 @@ pub(crate) fn for_version(
     };
     let strips_signature = true;
     let mut url = strip_parameters(&request.url.to_string(), &hints.filter, strips_signature);
-    // A digest that does not come from `darter get` comes from a link in a package index.
+    // The *file request header* is the one in which `darter get` and preheats send their hints.
+    // Without it, a digest can only come from a link in a package index.
     let is_package_with_digest = digest.is_some() && !hints.has_file_request_header;
     // pip 26.3.1 escapes `+` and `!` in the links of an index, and uv does not. Both must get the
     // same task.
