@@ -36,7 +36,7 @@ pub(crate) mod why;
 
 pub use self::access::AdminAccess;
 pub use self::certificates::Certificates;
-pub(crate) use self::cluster::{NodeCondition, NodeView};
+pub(crate) use self::cluster::{ClusterNodeView, NodeCondition};
 pub use self::degradations::{Degradation, Degradations};
 #[cfg(test)]
 pub(crate) use self::health::tests::example_report;

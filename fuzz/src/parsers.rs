@@ -95,6 +95,6 @@ pub(crate) fn read_journal(task: &TaskId, bytes: &[u8]) -> Option<(Geometry, Pro
     Some((
         geometry,
         journal::read_records(task, &geometry, bytes),
-        journal::records_end(&geometry),
+        journal::proof_records_end(&geometry),
     ))
 }

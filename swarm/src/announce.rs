@@ -164,7 +164,7 @@ impl Announcer {
 
     /// Announces the removal of a task, if this node has announced the task. `last_sent_quarters`
     /// is as in `announce`.
-    pub fn withdraw(&mut self, task: TaskId, last_sent_quarters: Option<u8>, now: Instant) {
+    pub fn announce_removal(&mut self, task: TaskId, last_sent_quarters: Option<u8>, now: Instant) {
         if self
             .quarters_after_queue(task, last_sent_quarters)
             .is_some()
@@ -306,8 +306,8 @@ mod tests {
         announcer.announce(task_with_quarters(2, 2), Some(0), &mut rng, now);
         announcer.announce(task_with_quarters(3, 4), Some(0), &mut rng, now);
         announcer.announce(task_with_quarters(4, 4), Some(4), &mut rng, now);
-        announcer.withdraw(task_id(5), UNANNOUNCED, now);
-        announcer.withdraw(task_id(6), Some(4), now);
+        announcer.announce_removal(task_id(5), UNANNOUNCED, now);
+        announcer.announce_removal(task_id(6), Some(4), now);
         let (task, _, quarters) = task_with_quarters(3, 4);
         let removed = EventBody::Remove { task: task_id(6) };
         assert_eq!(

@@ -344,7 +344,7 @@ impl Membership {
             let result = self.foca.handle_timer(timer, &mut self.foca_output);
             self.drain_foca_output(now, result);
         }
-        self.datagrams.repeat_requests(now);
+        self.datagrams.repeat_unanswered_requests(now);
         while let Some(dead) = self.death_reports.pop_confirmed_dead(now) {
             self.remove_and_report_down(dead);
         }

@@ -185,9 +185,10 @@ impl Node {
 
     /// Handles a change in the set of members.
     pub fn handle_membership_change(&mut self, node_view: &dyn NodeView, now: Instant) {
-        self.home().set_cluster_size(node_view.member_count());
+        self.own_home_state()
+            .set_cluster_size(node_view.member_count());
         self.home.searches.handle_membership_change(now);
-        let has_several_zones = self.home().has_several_zones();
+        let has_several_zones = self.own_home_state().has_several_zones();
         for active in &mut self.pulls {
             active
                 .pull
@@ -218,7 +219,7 @@ impl Node {
         // pulse wakes the process.
         let next_pulse = now + if is_idle { IDLE_PULSE } else { times::PULSE };
         self.next_pulse = next_pulse;
-        self.home().expect_pulse_at(next_pulse);
+        self.own_home_state().expect_pulse_at(next_pulse);
         self.own_stall_detector.record_wake(now);
         self.own_stall_detector.expect_wake_by(next_pulse);
     }

@@ -74,7 +74,7 @@ impl ErrorClass {
     /// Returns whether the upstream is down or asks for a pause, so that the cluster may serve a
     /// stale response.
     #[must_use]
-    pub fn is_outage(self) -> bool {
+    pub fn is_outage_or_rate_limit(self) -> bool {
         self == Self::Down || self.pause().is_some()
     }
 
@@ -519,7 +519,9 @@ mod tests {
 
     #[test]
     fn only_a_status_about_the_upstreams_health_is_an_outage() {
-        let is_outage = |status| ErrorClass::from_status(status, SECOND).map(ErrorClass::is_outage);
+        let is_outage = |status| {
+            ErrorClass::from_status(status, SECOND).map(ErrorClass::is_outage_or_rate_limit)
+        };
         assert_eq!([200, 307].map(is_outage), [None; 2]);
         assert_eq!([401, 404, 501].map(is_outage), [Some(false); 3]);
         assert_eq!([429, 500, 503, 522].map(is_outage), [Some(true); 4]);

@@ -418,7 +418,7 @@ impl Downloader {
             self.record_arrival(piece, now);
         }
         if let Some((requested, duration)) = pending_request {
-            self.stalled.record_piece_time(duration);
+            self.stalled.record_transfer_time(duration);
             // The peer may have sent only the start of the batch. The rest must be requested again.
             if requested != pieces {
                 self.requeue([requested]);
@@ -590,7 +590,7 @@ impl Downloader {
     /// Makes a full *pass* over the task's state after an event: due calls are sent, turns are
     /// requested from peers, runs continue and expired waits end.
     fn do_due_work(&mut self, now: Instant) {
-        self.alarm.record_advance(now);
+        self.alarm.record_work(now);
         self.upstream_runs.partial_read_reader_count = if self.wants_only_some_pieces() {
             self.readers.waiting.len()
         } else {

@@ -36,7 +36,7 @@ pub(crate) enum NodeCondition {
 
 /// One node. If it has sent no report, `report` has at most its name.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct NodeView {
+pub(crate) struct ClusterNodeView {
     pub(crate) state: NodeCondition,
     /// The gossip address. An agent without the cluster's secret has none.
     pub(crate) gossip: Option<SocketAddr>,
@@ -52,7 +52,7 @@ pub(crate) struct NodeView {
     pub(crate) cross_zone_bytes: Option<u64>,
 }
 
-impl NodeView {
+impl ClusterNodeView {
     /// Returns the view of a node that has sent a report.
     fn reported(
         gossip_address: Option<SocketAddr>,
@@ -195,12 +195,12 @@ impl AdminState {
 
     /// Asks all members for their reports, and lists all nodes. Those that need attention come
     /// first.
-    pub(super) async fn collect_node_reports(&self) -> Vec<NodeView> {
+    pub(super) async fn collect_node_reports(&self) -> Vec<ClusterNodeView> {
         // This node's report includes the problems that `darter node configure` has last found.
         self.refresh_runtime_problems().await;
         let own_view = |gossip_address| {
             let down_upstreams = self.metrics.outages.down_upstreams();
-            NodeView::reported(
+            ClusterNodeView::reported(
                 gossip_address,
                 self.report(),
                 down_upstreams,
@@ -235,7 +235,7 @@ impl AdminState {
             let state = match reply {
                 MemberResponse::Replied(report) => {
                     let down_upstreams = down_upstreams_by_member.remove(&member.id);
-                    return NodeView::reported(
+                    return ClusterNodeView::reported(
                         Some(member.gossip_address),
                         report.clone(),
                         down_upstreams.unwrap_or_default(),
@@ -250,11 +250,11 @@ impl AdminState {
                 .as_ref()
                 .and_then(|names| names.get(&member.id));
             let name = name_record.unwrap_or_default().name;
-            NodeView::unreported(state, member.gossip_address, name)
+            ClusterNodeView::unreported(state, member.gossip_address, name)
         }));
         let silent_view = |address| {
             let name = self.name_last_seen_at_address(address).unwrap_or_default();
-            NodeView::unreported(NodeCondition::Silent, address, name)
+            ClusterNodeView::unreported(NodeCondition::Silent, address, name)
         };
         nodes.extend(
             members::addresses_without_member(&roster, &bootstrap_addresses).map(silent_view),

@@ -17,21 +17,24 @@ pub enum Degradation {
     Configuration,
     /// A new agent could not take over from the running one, in a hot restart or in a reload that
     /// the operator has asked for. A reload starts the new agent within the same process.
-    Successor,
+    ReloadOrHotRestart,
     /// Changed certificates or secrets could not be used. The agent reloads them unasked, without
     /// the rest of the configuration.
     CredentialReload,
 }
 
 impl Degradation {
-    pub(super) const ALL: [Self; 3] =
-        [Self::Configuration, Self::Successor, Self::CredentialReload];
+    pub(super) const ALL: [Self; 3] = [
+        Self::Configuration,
+        Self::ReloadOrHotRestart,
+        Self::CredentialReload,
+    ];
 
     /// Returns the name of the health check.
     pub(super) fn check_name(self) -> &'static str {
         match self {
             Self::Configuration => "configuration",
-            Self::Successor => "hand-over",
+            Self::ReloadOrHotRestart => "hand-over",
             Self::CredentialReload => "renewal",
         }
     }
@@ -42,7 +45,7 @@ impl Degradation {
             Self::Configuration => {
                 "the agent only passes local clients' traffic through, until this is corrected"
             }
-            Self::Successor => {
+            Self::ReloadOrHotRestart => {
                 "a successor has failed, so the agent goes on with its earlier configuration"
             }
             Self::CredentialReload => "the agent goes on with its earlier certificates and secrets",

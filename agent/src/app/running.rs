@@ -358,7 +358,7 @@ impl RunningAgent {
             successor.wait_briefly_for_members().await;
             anyhow::Ok(successor)
         });
-        let successor = self.release_cache_and_start(start_and_join).await?;
+        let successor = self.release_cache_then_run(start_and_join).await?;
         successor.serve();
         let retired = std::mem::replace(self, successor);
         self.setup.retired_agents.spawn(retired.retire());
@@ -374,7 +374,7 @@ impl RunningAgent {
     /// starts the successor. New clients and the kubelet's probes meanwhile wait in the kernel's
     /// backlog. If all this takes longer than [`BACKLOG_TIME_MAX`], this agent accepts connections
     /// again until `start` has finished.
-    pub(super) async fn release_cache_and_start<T>(&mut self, start: impl Future<Output = T>) -> T {
+    pub(super) async fn release_cache_then_run<T>(&mut self, start: impl Future<Output = T>) -> T {
         // `wait_for_drain` may have paused the listeners, if the agent was about to stop.
         self.proxy.transfers.resume_accepting();
         let start_finished = CancellationToken::new();

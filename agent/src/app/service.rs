@@ -116,7 +116,7 @@ impl Service {
                 },
                 _ = self.signals.hang_up.recv(), if self.stop_deadline.is_none() => {
                     // SIGHUP asks for a reload.
-                    self.replace_agent(Degradation::Successor).await?;
+                    self.replace_agent(Degradation::ReloadOrHotRestart).await?;
                 }
                 () = sleep_until(next_poll), if self.stop_deadline.is_none() => {
                     let poll_started_at = Instant::now();
@@ -202,7 +202,7 @@ impl Service {
             // Only the certificates and secrets are read again. An edit of the configuration takes
             // effect only when the operator reloads it.
             Degradation::CredentialReload => running_config.reload_files(),
-            Degradation::Configuration | Degradation::Successor => load_config(&file),
+            Degradation::Configuration | Degradation::ReloadOrHotRestart => load_config(&file),
         });
         let replaced = async {
             let config = read_config.await??;
@@ -259,7 +259,7 @@ impl Service {
                 let _ = successor.send_step(Step::Released).await;
                 successor.expect_step(Step::Started).await
             };
-            self.agent.release_cache_and_start(successor_start).await
+            self.agent.release_cache_then_run(successor_start).await
         };
         let Err(error) = started.await else {
             return Ok(Some(successor));
@@ -272,7 +272,7 @@ impl Service {
         self.agent
             .setup
             .degradations
-            .record(Degradation::Successor, &error, ttl);
+            .record(Degradation::ReloadOrHotRestart, &error, ttl);
         if self.agent.has_released_cache() {
             successor.kill_if_stuck().await;
         }
@@ -340,7 +340,11 @@ impl Service {
         self.agent = standby.restart_agent().await?;
         let cause = anyhow!("the successor has ended after it took over");
         let degradations = &self.agent.setup.degradations;
-        degradations.record(Degradation::Successor, &cause, Some(CONTAINER_FAILURE_TTL));
+        degradations.record(
+            Degradation::ReloadOrHotRestart,
+            &cause,
+            Some(CONTAINER_FAILURE_TTL),
+        );
         self.hot_restart_socket.rebind_if_needed();
         self.agent.serve();
         Ok(Some(self))

@@ -5,7 +5,7 @@ use std::process::ExitCode;
 
 use clap::Subcommand;
 use darter_common::readable::ByteSize;
-use darter_common::terminal::{fail, fail_as_usage_error, print, print_error};
+use darter_common::terminal::{fail, fail_as_usage_error, print, print_to_stderr};
 use darter_config::{CacheConfig, Config, OfflineReport, defaults, dfdaemon};
 use darter_store::DiskSpace;
 
@@ -116,7 +116,7 @@ fn check_offline(file: &Path, show: bool) -> ExitCode {
             effective_yaml,
         }) => {
             if !unchecked.is_empty() {
-                print_error(&format!("not checked: {}", unchecked.join(", ")));
+                print_to_stderr(&format!("not checked: {}", unchecked.join(", ")));
             }
             print_ok(&warnings, if show { effective_yaml.trim_end() } else { OK })
         }
@@ -127,7 +127,7 @@ fn check_offline(file: &Path, show: bool) -> ExitCode {
 /// Reports a valid configuration and its warnings.
 fn print_ok(warnings: &[String], output: &str) -> ExitCode {
     for warning in warnings {
-        print_error(&format!("warning: {warning}"));
+        print_to_stderr(&format!("warning: {warning}"));
     }
     print(output)
 }
@@ -139,7 +139,7 @@ fn import(from: &Path, output: Option<&Path>, overwrite: bool, offline: bool) ->
         Ok(imported) => imported,
         Err(problems) => return fail_as_usage_error(&problems.to_string()),
     };
-    print_error(&imported.notes.to_string());
+    print_to_stderr(&imported.notes.to_string());
     let Some(output) = output else {
         return print(imported.yaml.trim_end());
     };

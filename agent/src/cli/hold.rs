@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
 use darter_common::readable::{sanitized, sanitized_json};
-use darter_common::terminal::{print, print_error};
+use darter_common::terminal::{print, print_to_stderr};
 use darter_config::quantity;
 use darter_discovery::kubernetes;
 use darter_tools::admin_client::AdminArgs;
@@ -104,7 +104,7 @@ pub async fn hold(args: &HoldArgs) -> anyhow::Result<ExitCode> {
             if views.is_err()
                 && let Some(space) = folder_space_summary(&args.agent).await
             {
-                print_error(&space);
+                print_to_stderr(&space);
             }
             let views = views?;
             let exit_code = if args.json {
@@ -129,7 +129,7 @@ pub async fn hold(args: &HoldArgs) -> anyhow::Result<ExitCode> {
                 Ok(views) => entries_as_text(&views),
                 Err(error) => error.to_string(),
             };
-            report.lines().for_each(print_error);
+            report.lines().for_each(print_to_stderr);
         }
         sleep(POLL_INTERVAL).await;
     }
@@ -144,7 +144,8 @@ async fn read_config_from_config_map(pod: &PodEnvironment) -> Option<String> {
     match kubernetes::config_map_value(pod.pod_config_map.as_ref()?, CONFIG_MAP_KEY).await {
         Ok(text) => text,
         Err(error) => {
-            WARNING.call_once(|| print_error(&format!("the entries may be out of date: {error}")));
+            WARNING
+                .call_once(|| print_to_stderr(&format!("the entries may be out of date: {error}")));
             None
         }
     }

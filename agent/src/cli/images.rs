@@ -8,14 +8,14 @@ use std::process::ExitCode;
 
 use anyhow::ensure;
 use darter_common::readable::{ByteSize, abbreviated_list, sanitized, sanitized_json};
-use darter_common::terminal::{print, print_error};
+use darter_common::terminal::{print, print_to_stderr};
 use darter_images::{Audience, ImageListing, ImageName, ListedImage, OutageForecast};
 use http::Method;
 use serde_json::Value;
 
 use super::preheat::parse_image_reference;
 use super::query::{ListArgs, parse};
-use super::words::{abbreviate, json_name, short_name, table};
+use super::words::{abbreviate, json_name, name_with_short_digest, table};
 
 /// The advice that is printed if there are no images.
 const NO_IMAGES: &str = "No node has pulled an image through its agent. `darter status` says \
@@ -87,7 +87,7 @@ pub async fn images(args: &ImagesArgs) -> anyhow::Result<ExitCode> {
         return Ok(print(&sanitized_json(&listing_json)));
     }
     if !unanswered_members.is_empty() {
-        print_error(&format!(
+        print_to_stderr(&format!(
             "these members did not answer, or run an earlier release: {}",
             abbreviated_list(unanswered_members)
         ));
@@ -100,7 +100,7 @@ pub async fn images(args: &ImagesArgs) -> anyhow::Result<ExitCode> {
 fn table_with_legend(images: &[ListedImage], agent_image: Option<&ImageName>) -> String {
     let row = |image: &ListedImage| {
         [
-            short_name(&image.name.to_string()),
+            name_with_short_digest(&image.name.to_string()),
             sanitized(abbreviate(&image.digest)).into_owned(),
             ByteSize(image.bytes).to_string(),
             sanitized(&platforms(image)).into_owned(),

@@ -22,7 +22,7 @@ use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, lchown};
 use std::path::{Path, PathBuf};
 
 use clap::Subcommand;
-use darter_common::terminal::print_error;
+use darter_common::terminal::print_to_stderr;
 use darter_runtimes::pod::ContainerdArgs;
 use darter_runtimes::remove_saved_problems;
 use tokio::signal::unix::{SignalKind, signal};
@@ -85,7 +85,7 @@ pub async fn run(command: &PodCommand) -> anyhow::Result<()> {
                 && let Err(error) =
                     fs::read(RESOLV_CONF).and_then(|text| fs::write(copy_path, text))
             {
-                print_error(&format!(
+                print_to_stderr(&format!(
                     "{}: {error}; the agent cannot resolve the names of Services",
                     copy_path.display()
                 ));
@@ -97,7 +97,7 @@ pub async fn run(command: &PodCommand) -> anyhow::Result<()> {
             let result = set_cache_owner_and_mode(*owner, directory)
                 .and_then(|()| remove_saved_problems(directory));
             if let Err(error) = result {
-                print_error(&format!(
+                print_to_stderr(&format!(
                     "{}: {error}; the agent may have to run without a cache",
                     directory.display()
                 ));
@@ -105,12 +105,12 @@ pub async fn run(command: &PodCommand) -> anyhow::Result<()> {
         }
         PodCommand::Containerd(args) => {
             let report = darter_runtimes::pod::configure(args).await;
-            print_error(&report);
+            print_to_stderr(&report);
             termination::write_message(&report);
         }
         PodCommand::CredentialProvider(args) => {
             let report = provider::copy_config_and_programs(args);
-            print_error(&report);
+            print_to_stderr(&report);
             termination::write_message(&report);
         }
         PodCommand::Finish { name } => finish::run(name).await,

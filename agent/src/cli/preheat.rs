@@ -9,7 +9,7 @@ use anyhow::{Context as _, bail};
 use darter_common::image::ImageReference;
 use darter_common::model::{self, Model};
 use darter_common::readable::{ByteSize, sanitized};
-use darter_common::terminal::{print, print_error};
+use darter_common::terminal::{print, print_to_stderr};
 use darter_common::url::{redact, redact_password};
 use darter_config::{KEPT_COPIES_MAX, host};
 use darter_exchange::command::NodeSelector;
@@ -110,7 +110,7 @@ pub async fn preheat(args: &PreheatArgs) -> anyhow::Result<()> {
     let mut lines = NodeUnpack::summary(other_unpacks);
     // A notice is a message from the agent that is no error, such as advice.
     if let Some(notice) = &status.notice {
-        print_error(&format!(
+        print_to_stderr(&format!(
             "{}: {}",
             shown_name(&args.what),
             sanitized(notice)
@@ -135,15 +135,15 @@ pub async fn preheat(args: &PreheatArgs) -> anyhow::Result<()> {
         // This node is always preheated, so a count of one means that no other node has matched.
         match args.nodes.as_ref().filter(|_| status.nodes <= 1) {
             Some(NodeSelector::Zone(zone)) => {
-                print_error(&format!("no other node is in the zone {zone}"))
+                print_to_stderr(&format!("no other node is in the zone {zone}"))
             }
             Some(NodeSelector::Labels(labels)) => {
-                print_error(&format!("no other node has {labels}"))
+                print_to_stderr(&format!("no other node has {labels}"))
             }
             _ => {}
         }
         if args.unpack && status.unpack.is_empty() {
-            print_error(
+            print_to_stderr(
                 "the image is cached but not unpacked: this agent runs an earlier release, which \
                  cannot unpack",
             );
@@ -272,7 +272,7 @@ async fn run_to_completion(
         if let Some(status) = show_progress(agent, &id).await? {
             return Ok(status);
         }
-        print_error("the agent was stopped or replaced; asking again");
+        print_to_stderr("the agent was stopped or replaced; asking again");
         id = start_at_successor(agent, request).await?;
     }
     bail!("the agent has lost this preheat {RESTARTS_MAX} times")
@@ -458,7 +458,7 @@ async fn hub_authorization(
         .prepare_for_preheat(agent_hub["url"].as_str())
         .await;
     if let Some(warning) = warning.map_err(anyhow::Error::msg)? {
-        print_error(&warning);
+        print_to_stderr(&warning);
     }
     Ok(settings.authorization)
 }

@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use std::process::Stdio;
 
 use anyhow::{Context as _, bail, ensure};
-use darter_common::terminal::print_error;
+use darter_common::terminal::print_to_stderr;
 use rustix::process::geteuid;
 use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tokio::process::Command;
@@ -55,7 +55,7 @@ pub async fn reload(args: &ReloadArgs) -> anyhow::Result<()> {
     // only when the service starts. The successor would therefore miss a change of the secret.
     let systemd_credentials_dir = std::env::var_os("CREDENTIALS_DIRECTORY").map(PathBuf::from);
     if systemd_credentials_dir.is_some_and(|directory| directory.join("secret").exists()) {
-        print_error(
+        print_to_stderr(
             "systemd reads the secret from LoadCredential= only when the service starts; if the \
              secret has changed, run `systemctl restart darter`",
         );

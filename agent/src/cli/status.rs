@@ -22,7 +22,7 @@ use self::pods::PodProblems;
 use super::hold;
 use super::pod::PodEnvironment;
 use super::query::{ListArgs, parse, parse_or_default};
-use super::words::{abbreviate, json_name, short_name, table};
+use super::words::{abbreviate, json_name, name_with_short_digest, table};
 use crate::admin::pull_summary::percent;
 use crate::admin::{MemberView, TaskView};
 
@@ -215,7 +215,7 @@ pub async fn tasks(args: &ListArgs) -> anyhow::Result<ExitCode> {
             ByteSize(task.from_peers).to_string(),
             ByteSize(task.from_upstream).to_string(),
             other_member_count.to_string(),
-            short_name(&task.name.unwrap_or_default()),
+            name_with_short_digest(&task.name.unwrap_or_default()),
         ]
     };
     let rows = parse_or_default::<Vec<TaskView>>(&tasks)

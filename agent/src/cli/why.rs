@@ -15,7 +15,7 @@ use std::process::ExitCode;
 
 use darter_common::image::ImageReference;
 use darter_common::readable::sanitized_json;
-use darter_common::terminal::{print, print_error};
+use darter_common::terminal::{print, print_to_stderr};
 use darter_common::url::redact;
 use darter_exchange::pull::EndedPull;
 use darter_tools::admin_client::AdminArgs;
@@ -81,7 +81,7 @@ async fn fetch_view(
     {
         return parse(&view);
     }
-    print_error("This agent runs an earlier release, so the answer covers only its own node.");
+    print_to_stderr("This agent runs an earlier release, so the answer covers only its own node.");
     let pulls = parse_or_default(&agent.get("/api/v1/pulls").await?);
     let misses = parse_or_default(&fetch_misses(agent).await);
     let own_node =

@@ -27,7 +27,7 @@ pub(super) fn count_with_noun(number: u64, noun: &str) -> String {
 
 /// Returns a name such as an image's in a form that is safe for a terminal. A digest after an `@`
 /// is abbreviated.
-pub(super) fn short_name(name: &str) -> String {
+pub(super) fn name_with_short_digest(name: &str) -> String {
     let name = sanitized(name);
     match name.split_once('@') {
         Some((name, digest)) if digest.starts_with("sha") => {

@@ -26,7 +26,7 @@ pub(super) fn configure_client(
     client: &mut PreheatClient,
     previous_downloads: &[(TaskId, u64)],
 ) {
-    let preheats = &context.preheats;
+    let preheats = &context.preheat_context;
     let is_cached = |(task, length): &&(TaskId, u64)| {
         preheats
             .pulls
@@ -61,7 +61,7 @@ pub(super) async fn preheat_and_pin(
     source: &HoldSource,
     progress: &PreheatProgress,
 ) -> Result<Vec<(TaskId, u64)>, HoldError> {
-    let preheats = &context.preheats;
+    let preheats = &context.preheat_context;
     // The locks order a preheat's commands to other nodes. This preheat is only for this node, so
     // it need not share them with other preheats.
     let unshared_locks = PreheatLocks::default();
@@ -105,7 +105,7 @@ pub(super) async fn pin_and_write_to_disk(
     entry_name: &str,
     downloads: Vec<(TaskId, u64)>,
 ) -> Result<Vec<(TaskId, u64)>, HoldError> {
-    let store = &context.preheats.store;
+    let store = &context.preheat_context.store;
     let downloads = BTreeSet::from_iter(downloads);
     // `configure_client` has limited the downloads to the entry's quota. But all entries share the
     // space for pins, so the quota may have shrunk since then.
@@ -133,8 +133,8 @@ pub(super) fn replace_pins_and_check_cached(
     entry_name: &str,
     downloads: &[(TaskId, u64)],
 ) -> bool {
-    let store = &context.preheats.store;
-    let pulls = &context.preheats.pulls;
+    let store = &context.preheat_context.store;
+    let pulls = &context.preheat_context.pulls;
     store.replace_pins_of(entry_name, stored_tasks_of(context, downloads));
     downloads
         .iter()
@@ -148,7 +148,7 @@ pub(super) async fn unpin_and_evict(
     entry_name: &str,
     downloads: &[(TaskId, u64)],
 ) {
-    let store = context.preheats.store.clone();
+    let store = context.preheat_context.store.clone();
     let tasks = stored_tasks_of(context, downloads);
     store.replace_pins_of(entry_name, BTreeSet::new());
     let evict = context.run_disk_work(move |_| {
@@ -167,7 +167,10 @@ pub(super) async fn unpin_and_evict(
 /// parts, which have a task each. A download that is not fully cached is left out.
 fn stored_tasks_of(context: &HoldContext, downloads: &[(TaskId, u64)]) -> BTreeSet<TaskId> {
     let cached = |(task, length): &(TaskId, u64)| {
-        context.preheats.pulls.tasks_if_fully_cached(*task, *length)
+        context
+            .preheat_context
+            .pulls
+            .tasks_if_fully_cached(*task, *length)
     };
     downloads.iter().filter_map(cached).flatten().collect()
 }

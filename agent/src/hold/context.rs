@@ -95,7 +95,7 @@ impl From<String> for HoldError {
 /// The state that all entries of a node share.
 pub(super) struct HoldContext {
     /// The shared state of preheat jobs. Such a job downloads each entry.
-    pub(super) preheats: PreheatContext,
+    pub(super) preheat_context: PreheatContext,
     pub(super) status: Arc<HoldStatus>,
     /// The held folders on this node's disk.
     pub(super) disk: Arc<FolderDisk>,
@@ -115,7 +115,7 @@ impl HoldContext {
         disk_jobs: TaskTracker,
     ) -> Self {
         Self {
-            preheats,
+            preheat_context: preheats,
             status,
             disk: disk.into(),
             disk_jobs,
@@ -179,7 +179,7 @@ impl HoldContext {
         // repository would apply in place of the entry's.
         request.unpack = Some(entry.unpack);
         let resolve = async |request: &PreheatRequest| {
-            let mut job = PreheatJob::new(request, &self.preheats)?;
+            let mut job = PreheatJob::new(request, &self.preheat_context)?;
             job.client.stale_responses = stale_flags.clone();
             let digest = job.resolve_and_use_image_digest().await?;
             Ok::<_, HoldError>((job, digest))

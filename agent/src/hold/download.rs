@@ -274,7 +274,7 @@ impl<'a> Download<'a> {
         let old_key = std::mem::replace(&mut held_file.key, key);
         let entry_name = self.entry_name.to_owned();
         let renamed = held_file.clone();
-        let pulls = self.context.preheats.pulls.clone();
+        let pulls = self.context.preheat_context.pulls.clone();
         let finished = self.context.run_disk_work(move |disk| {
             disk.sync_and_mark_complete(&old_key, &writer.file, renamed.length, &hash)?;
             // The swarm may be serving the file from the path of its old key, which the rename
@@ -354,7 +354,7 @@ impl<'a> Download<'a> {
                     length: held_file.length,
                     path: &path,
                 };
-                let pulls = &self.context.preheats.pulls;
+                let pulls = &self.context.preheat_context.pulls;
                 pulls
                     .replace_cached_copies_with_file(
                         file,
@@ -403,7 +403,7 @@ pub(super) async fn start_serving_from_file(
     held_file: &HeldFile,
     check: HashCheck,
 ) -> Result<(), HoldError> {
-    let pulls = &context.preheats.pulls;
+    let pulls = &context.preheat_context.pulls;
     let path = context.disk.stored_file_path(&held_file.key);
     let length = held_file.length;
     let Some(task) = held_file

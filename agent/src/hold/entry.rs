@@ -136,7 +136,11 @@ impl HeldEntry {
         self.update_state(|state| state.problem = None);
         // Before it has joined the cluster, the agent would fetch from the upstream what its peers
         // have.
-        let agent_is_ready = self.context.preheats.cancelled_once_ready.cancelled();
+        let agent_is_ready = self
+            .context
+            .preheat_context
+            .cancelled_once_ready
+            .cancelled();
         agent_is_ready.await;
         let mut next_attempt_at = Instant::now();
         let mut retry_delay = RETRY_DELAY_MIN;
@@ -354,7 +358,7 @@ impl HeldEntry {
         }
         record.commit = image_digest.map(hex_digits);
         // A model always has a hub here, because `build_preheat_job` fails without one.
-        match (&source, &context.preheats.hub) {
+        match (&source, &context.preheat_context.hub) {
             (HoldSource::Model(model), Some(hub)) => {
                 return self
                     .fetch_model(&job.client, hub, model, record, progress)
@@ -408,7 +412,13 @@ impl HeldEntry {
     ) -> Result<(), HoldError> {
         let context = &*self.context.clone();
         let patterns = self.entry.patterns.clone();
-        let model = HubModel::new(client, &context.preheats.pulls, hub, model, &patterns);
+        let model = HubModel::new(
+            client,
+            &context.preheat_context.pulls,
+            hub,
+            model,
+            &patterns,
+        );
         let held_files = self
             .record
             .files

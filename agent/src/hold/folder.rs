@@ -102,7 +102,7 @@ pub(super) async fn check_and_resume_sharing(
     entry_name: &str,
     record: &HoldRecord,
 ) -> Result<bool, HoldError> {
-    for file in record.files_outside_cache() {
+    for file in record.files_and_documents_outside_cache() {
         // This does nothing for a file that has no task, or is being served already.
         download::start_serving_from_file(context, file, HashCheck::Needed).await?;
     }
@@ -110,7 +110,7 @@ pub(super) async fn check_and_resume_sharing(
     let record = record.clone();
     let is_intact = context.run_disk_work(move |disk| {
         let is_complete = record
-            .files_outside_cache()
+            .files_and_documents_outside_cache()
             .all(|file| disk.is_complete_and_undamaged(&file.key));
         Ok(is_complete && disk.has_complete_folder(&entry_name, &record.files))
     });

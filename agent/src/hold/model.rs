@@ -95,7 +95,7 @@ impl ModelFetch<'_> {
         }
         tasks_and_lengths.extend(self.model.cache_documents().await?);
         context
-            .preheats
+            .preheat_context
             .check_still_cached(&tasks_and_lengths)
             .await?;
         record.pinned_tasks =
@@ -108,7 +108,7 @@ impl Destination for ModelFetch<'_> {
     /// Returns whether `file`, which an earlier attempt or revision has completed, is still in the
     /// cache. A file that was stored for a held folder lies outside the cache.
     async fn reuse(&self, file: &HeldFile) -> Result<bool, HoldError> {
-        let pulls = &self.context.preheats.pulls;
+        let pulls = &self.context.preheat_context.pulls;
         let is_cached = |task| pulls.tasks_if_fully_cached(task, file.length).is_some();
         // The cache stores nothing of a file without a task, such as an empty one, so such a file
         // cannot have been evicted.

@@ -49,7 +49,7 @@ pub(super) struct HoldRecord {
 
 impl HoldRecord {
     /// Returns the files and documents that lie in `.darter/files`.
-    pub(super) fn files_outside_cache(&self) -> impl Iterator<Item = &HeldFile> {
+    pub(super) fn files_and_documents_outside_cache(&self) -> impl Iterator<Item = &HeldFile> {
         self.files
             .iter()
             .chain(&self.documents)

@@ -310,7 +310,7 @@ impl HoldStatus {
     }
 
     /// Sets the disk space that this node's held folders take, and returns the earlier value.
-    pub(super) fn replace_space(&self, space: FolderSpace) -> FolderSpace {
+    pub(super) fn replace_folder_space(&self, space: FolderSpace) -> FolderSpace {
         std::mem::replace(&mut lock(&self.space_used_by_folders), space)
     }
 

@@ -35,11 +35,11 @@ pub(super) async fn sweep_old_revisions(context: &HoldContext) {
         Ok(usage) => usage,
         Err(error) => return tracing::warn!(%error, "old revisions cannot be deleted"),
     };
-    let earlier_usage = context.status.replace_space(usage.clone());
+    let earlier_usage = context.status.replace_folder_space(usage.clone());
     if usage.bytes < earlier_usage.bytes {
         // The cache has a sweep of its own, in which it forgets the blobs that it served from the
         // deleted files.
-        context.preheats.store.sweep().await;
+        context.preheat_context.store.sweep().await;
     }
     // `mounted` names the entries with an old revision that is mounted, and `unknown` those with an
     // old revision of which the agent cannot tell whether it is in use. The disk usage is logged
@@ -84,7 +84,7 @@ async fn scrub(context: &HoldContext, limit: &RateLimit) -> Result<(), DiskError
             .iter()
             .filter_map(|name| disk.read_record(name))
         {
-            for file in record.files_outside_cache() {
+            for file in record.files_and_documents_outside_cache() {
                 files_by_key
                     .entry(file.key.clone())
                     .or_default()
@@ -97,7 +97,7 @@ async fn scrub(context: &HoldContext, limit: &RateLimit) -> Result<(), DiskError
         if hash_matches(context, &key, limit).await.unwrap_or(false) {
             continue;
         }
-        let pulls = context.preheats.pulls.clone();
+        let pulls = context.preheat_context.pulls.clone();
         let discard = context.run_disk_work(move |disk| {
             // The file may have been deleted or written anew while it was read. So it is discarded
             // only if it is still marked as complete, and fails a second check of its hash.

@@ -9,7 +9,7 @@ use base64::engine::general_purpose::STANDARD;
 use darter_common::host::DOCKER_HUB_HOSTS;
 use darter_common::image::ImageReference;
 use darter_common::readable::sanitized;
-use darter_common::terminal::print_error;
+use darter_common::terminal::print_to_stderr;
 use docker_credential::{CredentialRetrievalError, DockerCredential};
 use serde_json::{Value, json};
 use tokio::sync::oneshot;
@@ -88,7 +88,7 @@ async fn run_with_timeout(
     let (sender, credentials) = oneshot::channel();
     std::thread::spawn(move || sender.send(look_up()));
     let Ok(credentials) = tokio::time::timeout(limit, credentials).await else {
-        print_error("the stored login is not used: its credential helper does not answer");
+        print_to_stderr("the stored login is not used: its credential helper does not answer");
         return None;
     };
     credentials.ok()?
@@ -103,7 +103,7 @@ fn read_stored(path: &Path, keys: &[String]) -> Option<String> {
         return None;
     }
     let Ok(mut config) = serde_json::from_str::<Value>(&text) else {
-        print_error(&format!(
+        print_to_stderr(&format!(
             "a login is not used: {} is not valid JSON",
             path.display()
         ));
@@ -126,7 +126,7 @@ fn read_stored(path: &Path, keys: &[String]) -> Option<String> {
     };
     // A problem may quote a helper's output, so `sanitized` replaces its control characters.
     found
-        .inspect_err(|problem| print_error(&sanitized(problem)))
+        .inspect_err(|problem| print_to_stderr(&sanitized(problem)))
         .ok()?
 }
 

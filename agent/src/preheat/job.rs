@@ -473,7 +473,7 @@ impl PreheatJob {
         let reports = context.reports.as_deref();
         // A member that is restarting would otherwise be left out of the selection.
         if let Some(reports) = reports {
-            reports.roster_after_restarts().await;
+            reports.wait_for_roster_after_restarts().await;
         }
         let mut members = commander.select_peers(nodes, smallest_task).await;
         // This node counts too, here and in the error below.

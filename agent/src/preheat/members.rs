@@ -73,7 +73,7 @@ pub(super) async fn keep(
         return images.keep(name, copies).await;
     };
     for _ in 0..REPEATS_MAX {
-        let members_before = reports.roster_after_restarts().await;
+        let members_before = reports.wait_for_roster_after_restarts().await;
         let Err(error) = images.keep(name, copies).await else {
             return Ok(());
         };
@@ -85,7 +85,7 @@ pub(super) async fn keep(
                 .filter(|member| silent.contains(&member.peer_address));
             wait_for_successors_of(member_reports, silent.copied().collect()).await;
         }
-        let members_after = reports.roster_after_restarts().await;
+        let members_after = reports.wait_for_roster_after_restarts().await;
         let has_newcomer = members_after
             .other_members
             .keys()

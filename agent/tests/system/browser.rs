@@ -44,7 +44,7 @@ impl Browser {
                 "chromedriver is not installed"
             );
             // The harness would hide `eprintln!` in a test that passes.
-            darter_common::terminal::print_error("skipped: chromedriver is not installed");
+            darter_common::terminal::print_to_stderr("skipped: chromedriver is not installed");
             return None;
         };
         let mut lines = BufReader::new(driver.stdout.take().unwrap()).lines();

@@ -128,7 +128,7 @@ impl Leases {
     /// [`times::FORGET_AFTER`]. Otherwise a fetcher could block the reader forever by only renewing
     /// its lease.
     #[must_use]
-    pub fn will_deliver(
+    pub fn has_productive_lease_on(
         &self,
         piece: PieceIndex,
         excluded: &BTreeSet<NodeId>,
@@ -226,7 +226,7 @@ impl Leases {
     /// Records that the upstream has asked for a pause. The task's limit on concurrent runs is then
     /// not raised, even if more runs have been faster. If the task has only one member, that member
     /// reduces its runs by itself (`concurrency`).
-    pub fn forbid_extra_runs(&mut self) {
+    pub fn stop_raising_run_limit(&mut self) {
         self.was_pause_requested = true;
     }
 

@@ -478,7 +478,7 @@ impl Swarm {
                     "the registry asked for a backoff"
                 );
                 self.pauses.record_pause(from, pause, now);
-                self.leases.forbid_extra_runs();
+                self.leases.stop_raising_run_limit();
             }
             // A pause in a report that does not release the lease means that the registry is
             // preparing: it has not begun its response. Other members then wait too, unless a piece

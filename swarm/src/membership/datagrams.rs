@@ -86,7 +86,7 @@ impl Datagrams {
 
     /// Repeats the requests whose responses are overdue. They are sealed anew, since the first copy
     /// may have arrived, and an identical one would be dropped as a replay.
-    pub(super) fn repeat_requests(&mut self, now: Instant) {
+    pub(super) fn repeat_unanswered_requests(&mut self, now: Instant) {
         while let Some((to, transport, plaintext)) = self.fallback.pop_unanswered(now) {
             self.seal_and_queue(transport, to, &plaintext);
         }

@@ -8,8 +8,8 @@
 //! A *pulse* is one round of the node's periodic checks. Pulses are `times::PULSE` apart, unless
 //! the node is idle.
 //!
-//! The field `Node::home` is a `HomeRole`. It has the searches and the delayed calls, and its own
-//! field `home` is the `Home`, which has a `Swarm` for each task.
+//! The field `Node::own_home_state` is a `HomeRole`. It has the searches and the delayed calls, and
+//! its own field `home` is the `Home`, which has a `Swarm` for each task.
 
 use std::time::Instant;
 
@@ -37,7 +37,7 @@ const UPDATES_IN_FLIGHT_MAX: usize = 64;
 impl Node {
     /// Returns this node's state as a home. The code that drives the node uses it to set the
     /// members' zones, and to report removed blobs.
-    pub fn home(&mut self) -> &mut Home {
+    pub fn own_home_state(&mut self) -> &mut Home {
         &mut self.home.home
     }
 
@@ -98,7 +98,7 @@ impl Node {
     ) {
         let holder = self.home.searches.apply(task, progress, now);
         if let Some(holder) = holder.filter(|holder| node_view.is_member(holder.member)) {
-            self.home().learn_holder(task, &holder, now);
+            self.own_home_state().learn_holder(task, &holder, now);
         }
         if !self.home.searches.must_leases_wait(&task, now) {
             self.answer_delayed(|call| call.task == task, node_view, now);
@@ -261,7 +261,11 @@ impl Node {
     /// Records this node as a holder of `task`, if it has the whole blob and its home state has no
     /// holder of any piece yet.
     fn add_self_as_holder(&mut self, task: TaskId, node_view: &dyn NodeView, now: Instant) {
-        if self.home().swarm(&task).is_some_and(Swarm::has_holders) {
+        if self
+            .own_home_state()
+            .swarm(&task)
+            .is_some_and(Swarm::has_holders)
+        {
             return;
         }
         if let Some(StoredBlob {
@@ -276,7 +280,7 @@ impl Node {
                 geometry,
                 have,
             };
-            self.home().learn_holder(task, &holder, now);
+            self.own_home_state().learn_holder(task, &holder, now);
         }
     }
 
@@ -289,7 +293,7 @@ impl Node {
             homes
         };
         let updates = self
-            .home()
+            .own_home_state()
             .poll_updates_for_other_homes(now, other_homes_best_first);
         if updates.is_empty() {
             return;

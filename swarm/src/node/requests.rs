@@ -110,7 +110,7 @@ impl Node {
                 });
             }
             (RequestKind::HomeUpdate, Reply::HomeState(Some(update))) => {
-                self.home().handle_update_reply(from, update, now);
+                self.own_home_state().handle_update_reply(from, update, now);
             }
             (RequestKind::HomeUpdate, _) => {}
             (RequestKind::UnawaitedCall, Reply::Failed(error)) => {

@@ -28,7 +28,7 @@ impl Alarm {
     }
 
     /// Records a call of `Downloader::do_due_work`.
-    pub(super) fn record_advance(&mut self, now: Instant) {
+    pub(super) fn record_work(&mut self, now: Instant) {
         self.stall_detector.record_wake(now);
         self.last_work_at = now;
         self.deadline = None;

@@ -577,14 +577,14 @@ impl Downloader {
         runs_max: usize,
         now: Instant,
     ) -> bool {
-        let could_start = self.upstream_runs.is_below_concurrent_runs_limit(now);
+        let could_start = self.upstream_runs.pull_allows_another_run(now);
         let batch_bytes =
             batch::piece_count_max_within_run(&self.geometry) * self.geometry.piece_size().bytes();
         self.upstream_runs.other_pulls_run_count = other_pulls_run_count;
         self.upstream_runs.all_pulls_runs_max =
             runs_max.min((RUN_BATCHES_BYTES_MAX / batch_bytes) as usize);
         let was_waiting = self.link.pull_piece_calls.is_at_run_limit
-            || (!could_start && self.upstream_runs.is_below_concurrent_runs_limit(now));
+            || (!could_start && self.upstream_runs.pull_allows_another_run(now));
         let resumes = was_waiting && self.node_allows_another_run();
         if resumes {
             self.link.schedule_pull_piece(now);
@@ -685,7 +685,7 @@ impl Downloader {
         // `can_fetch` asks the home for a lease. A node whose neighbours are slow to download the
         // pieces that it has fetched leaves further leases to others. Otherwise pieces would pile
         // up behind its uplink.
-        let can_fetch = self.upstream_runs.is_below_concurrent_runs_limit(now)
+        let can_fetch = self.upstream_runs.pull_allows_another_run(now)
             && !self.link.pull_piece_calls.is_at_run_limit
             && (overrides_run_limit
                 || self

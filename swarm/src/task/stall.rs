@@ -34,7 +34,7 @@ impl StalledPieces {
     }
 
     /// Adds the transfer time of a piece to the moving average, with a weight of one eighth.
-    pub(super) fn record_piece_time(&mut self, duration: Duration) {
+    pub(super) fn record_transfer_time(&mut self, duration: Duration) {
         self.piece_time = Some(
             self.piece_time
                 .map_or(duration, |average| (average * 7 + duration) / 8),

@@ -138,7 +138,7 @@ impl UpstreamRuns {
                 measured_from_piece: pieces.first.0,
                 last_active: now,
                 response: ResponseState::Awaited,
-                extent: ResponseExtent::Exact,
+                extent: ResponseExtent::EndsWithRun,
             },
         );
         vec![Action::StartRun { run, pieces }]
@@ -499,7 +499,7 @@ impl UpstreamRuns {
     /// Whether another run may start. The next one may start while the last pieces of the previous
     /// one are in flight, which avoids a gap, unless the upstream's rate limits have restricted
     /// this node to one run at a time.
-    pub(super) fn is_below_concurrent_runs_limit(&self, now: Instant) -> bool {
+    pub(super) fn pull_allows_another_run(&self, now: Instant) -> bool {
         let run_count = if self.advice.is_limited_to_one_run {
             self.outstanding_ranges().len()
         } else {

@@ -88,7 +88,7 @@ impl<K: Clone + Eq + Hash, T: Clone> SingleFlight<K, T> {
     }
 
     /// Like [`Self::run_or_join`], for a result that every waiter may have.
-    pub async fn run_or_join_shared(&self, key: K, send: impl Future<Output = T>) -> T {
+    pub async fn run_or_join_sharing_result(&self, key: K, send: impl Future<Output = T>) -> T {
         let send = async { FlightResult::Shared(send.await) };
         match self.run_or_join(key, send).await {
             FlightResult::Shared(result) | FlightResult::Private(result) => result,
@@ -273,13 +273,16 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_request_that_hangs_takes_no_new_waiter() {
         let flight = SingleFlight::new(WAIT_MAX);
-        let mut hung = Box::pin(flight.run_or_join_shared("/a", std::future::pending()));
+        let mut hung = Box::pin(flight.run_or_join_sharing_result("/a", std::future::pending()));
         assert!(
             timeout(WAIT_MAX / JOIN_WINDOW_DIVISOR, &mut hung)
                 .await
                 .is_err()
         );
-        let second_caller = timeout(Duration::ZERO, flight.run_or_join_shared("/a", async { 2 }));
+        let second_caller = timeout(
+            Duration::ZERO,
+            flight.run_or_join_sharing_result("/a", async { 2 }),
+        );
         assert_eq!(second_caller.await, Ok(2));
     }
 

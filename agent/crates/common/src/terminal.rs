@@ -34,18 +34,18 @@ pub fn write(text: &str) -> io::Result<()> {
 /// Prints `message` to stderr, and returns `EXIT_FAILED`.
 #[must_use]
 pub fn fail(message: &str) -> ExitCode {
-    print_error(message);
+    print_to_stderr(message);
     ExitCode::from(EXIT_FAILED)
 }
 
 /// Prints `message` to stderr, and returns [`EXIT_USAGE`]. No help text is printed.
 #[must_use]
 pub fn fail_as_usage_error(message: &str) -> ExitCode {
-    print_error(message);
+    print_to_stderr(message);
     ExitCode::from(EXIT_USAGE)
 }
 
 /// Prints a line to stderr. Write errors are ignored, because they cannot be reported.
-pub fn print_error(message: &str) {
+pub fn print_to_stderr(message: &str) {
     let _ = writeln!(io::stderr().lock(), "{message}");
 }

@@ -334,7 +334,7 @@ impl<'a, T: Tracker + 'static> NodeLoop<'a, T> {
             MembershipEvent::Event(signed) => {
                 if let EventBody::Remove { task } = signed.event.body {
                     let request = ServiceDownRequest { task };
-                    let home_state = self.node.home();
+                    let home_state = self.node.own_home_state();
                     home_state.handle_member_left_task(signed.event.author, request);
                 }
             }
@@ -343,7 +343,7 @@ impl<'a, T: Tracker + 'static> NodeLoop<'a, T> {
     }
 
     fn handle_roster_change(&mut self) {
-        let home_state = self.node.home();
+        let home_state = self.node.own_home_state();
         home_state.set_zones(self.node_view.zones());
         self.node
             .handle_membership_change(&*self.node_view, clock::now());
@@ -386,7 +386,7 @@ impl<'a, T: Tracker + 'static> NodeLoop<'a, T> {
                 // Gossip carries only how many quarters of the blob this node has.
                 NodeOutput::GossipProgress(task, geometry, quarters) => {
                     if let Some(pull) = self.pulls.get(&task) {
-                        pull.announce(geometry, quarters);
+                        pull.gossip_progress(geometry, quarters);
                     }
                 }
                 // `caller` is the member whose call has caused the search, and so is not asked.

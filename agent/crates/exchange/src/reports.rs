@@ -151,7 +151,7 @@ impl MemberReports {
 
     /// Waits until no successor is expected, but at most for `SUCCESSOR_WAIT_MAX`. Returns the
     /// roster as it is after the wait.
-    pub async fn roster_after_restarts(&self) -> Arc<Roster> {
+    pub async fn wait_for_roster_after_restarts(&self) -> Arc<Roster> {
         let next_departed_member = || {
             self.updated_departures()
                 .latest_member_by_address()

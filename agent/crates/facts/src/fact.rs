@@ -409,7 +409,7 @@ impl Fact {
 
     /// Returns the time of the newest confirmation or withdrawal.
     #[must_use]
-    pub fn changed_at(&self) -> WallTime {
+    pub fn confirmed_or_withdrawn_at(&self) -> WallTime {
         self.confirmed_at.max(self.withdrawn_at)
     }
 

@@ -212,7 +212,11 @@ impl<'a> Forecaster<'a> {
         // Among equally good routes, the one whose server has most recently confirmed or withdrawn
         // the image gives the most useful `gap`. `rev` makes the first route win any remaining tie.
         let best = forecasts.rev().max_by_key(|(forecast, root_fact)| {
-            (forecast.by_name, forecast.by_digest, root_fact.changed_at())
+            (
+                forecast.by_name,
+                forecast.by_digest,
+                root_fact.confirmed_or_withdrawn_at(),
+            )
         });
         best.map(|(forecast, _)| forecast).unwrap_or_default()
     }

@@ -271,7 +271,7 @@ impl Images {
         &self,
         name: &ImageName,
     ) -> Option<(ContentDescriptor, std::time::SystemTime)> {
-        let image = self.search.find_and_record(name).await?;
+        let image = self.search.find_and_record_as_facts(name).await?;
         self.record_names(&image);
         Some((image.resolve(name)?, image.named_at))
     }
@@ -477,7 +477,9 @@ impl Images {
                     members::send_progress(stream, states, work).await
                 }
                 Some(ImageRequest::BroadcastRollout(plan)) => {
-                    let sent = stream.send_last(&self.rollouts.is_enabled_for(&plan)).await;
+                    let sent = stream
+                        .send_last(&self.rollouts.is_unpack_enabled_for(&plan))
+                        .await;
                     // The sender reports a rolling update of pods to this node, as the home of the
                     // image's repository. Unless this node knows of the update already, it tells
                     // all members with `RolloutBegun`.

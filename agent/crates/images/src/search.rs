@@ -78,7 +78,7 @@ impl ImageSearch {
     /// Like [`Self::latest_in_cluster`], for a client that is about to pull an image of a shared
     /// repository. This also records the image as facts, so that this node can serve it too, and
     /// remembers the image for [`Self::recently_found`].
-    pub(crate) async fn find_and_record(&self, name: &ImageName) -> Option<Image> {
+    pub(crate) async fn find_and_record_as_facts(&self, name: &ImageName) -> Option<Image> {
         let image = self.latest_in_cluster(name).await?;
         recorded::record_shared_image(&self.inventory.facts, &image);
         self.found.insert(name.clone(), image.clone());
@@ -98,7 +98,7 @@ impl ImageSearch {
             Some(image) => image,
             None => {
                 self.running_surveys
-                    .run_or_join_shared(name.clone(), self.run_survey(name))
+                    .run_or_join_sharing_result(name.clone(), self.run_survey(name))
                     .await
             }
         }

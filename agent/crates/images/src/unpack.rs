@@ -28,7 +28,7 @@ use darter_exchange::pull::Pulls;
 use tokio::sync::{Mutex, Semaphore, watch};
 use tokio::time::{Instant, sleep, timeout};
 
-use self::job::{JobError, UnpackJob};
+use self::job::{JobError, UnpackJobRunner};
 pub(crate) use self::rollout::Rollouts;
 use self::space::RuntimeDisks;
 use crate::containerd::{RuntimeClient, SNAPSHOTTER};
@@ -138,7 +138,7 @@ impl Unpacker {
     }
 
     /// Connects to containerd, or returns why this node cannot unpack.
-    async fn connect(&self) -> Result<UnpackJob, String> {
+    async fn connect(&self) -> Result<UnpackJobRunner, String> {
         let paths = self.socket_and_blobs_dir.as_ref();
         let (socket, blobs_dir) = paths.ok_or("unpack.enabled is not set")?;
         let connecting = async {
@@ -152,7 +152,7 @@ impl Unpacker {
             _ => format!("no containerd answers at {}: {error}", socket.display()),
         })?;
         check_snapshotter(&snapshots_dir)?;
-        Ok(UnpackJob {
+        Ok(UnpackJobRunner {
             runtime,
             disks: RuntimeDisks {
                 blobs_dir: blobs_dir.clone(),

@@ -338,7 +338,7 @@ impl Authorizer {
         let scheme = principal.scheme();
         // This has an effect only if the client has sent a token that it fetched through the agent.
         self.issued_tokens
-            .record_accepted(repository, principal.credential);
+            .record_accepted(repository, principal.credential_hash);
         if !repository.allows_stale() {
             return;
         }
@@ -670,7 +670,7 @@ impl Authorizer {
         let mut cache = self.cache();
         for blob in manifest.blobs_checked_on_push().iter().copied() {
             let query = AccessQuery::new(repository, principal, RepositoryItem::blob(blob.digest));
-            let length = cache.blob_length(repository, blob);
+            let length = cache.confirmed_or_listed_length(repository, blob);
             let headers = default_blob_headers(&blob.digest);
             cache.insert_response(
                 query,
@@ -692,7 +692,10 @@ impl Authorizer {
         let outage_grants = &self.outage_grants;
         let scope = repository.fact_scope();
         let fact_value = |blob: Descriptor| {
-            FactValue::Blob(blob.digest, self.cache().blob_length(repository, blob))
+            FactValue::Blob(
+                blob.digest,
+                self.cache().confirmed_or_listed_length(repository, blob),
+            )
         };
         // These facts are not replicated, because other members can derive them from the manifest
         // too.

@@ -195,7 +195,7 @@ impl ClientRequest {
     }
 
     /// Returns the properties of the request that affect how the swarm serves it.
-    pub(crate) fn intent(&self) -> ReadIntent {
+    pub(crate) fn read_intent(&self) -> ReadIntent {
         let range = range::parse_range_header(self.headers());
         // Some clients send `no-cache` with every download. Their `no-cache` is ignored unless the
         // request has a range.

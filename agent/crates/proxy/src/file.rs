@@ -196,7 +196,7 @@ impl Adapter for FileAdapter<'_> {
                 kind: ContentKind::File,
                 // These are the request's properties that affect how the swarm serves it, such as
                 // whether the client may be resuming a download.
-                intent: client_request.intent(),
+                intent: client_request.read_intent(),
                 upstream_request,
                 task,
                 digest,

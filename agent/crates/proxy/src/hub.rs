@@ -182,7 +182,7 @@ impl Adapter for HubRequest<'_> {
         let hub_facts = self.hub_facts.as_ref()?;
         let revision = &hub_facts.resource.revision;
         let whoami = format!("{}/api/whoami-v2", self.hub.base_path());
-        let probe_target = ProbeTarget::new(&self.hub.server, &whoami, ProbeRole::Content)?;
+        let probe_target = ProbeTarget::new(&self.hub.server, &whoami, ProbeRole::ContactedServer)?;
         Some(RouteInfo {
             mutable_ref: (!file_url::is_commit(revision)).then(|| revision.clone()),
             silence_timeout: hub_facts.resource.silence_timeout(),
@@ -623,7 +623,7 @@ impl<'a> HubRequest<'a> {
             .digest
             .or_else(|| file.etag_as_digest().filter(is_known_in_cluster));
         let mut upstream_request =
-            raw_file_request(&client_request.upstream_request, file.url.clone());
+            uncompressed_file_request(&client_request.upstream_request, file.url.clone());
         upstream_request.redirects_to_storage = file.redirects_to_storage;
         // With a digest, the bytes are verified against it, so the requests need no validator such
         // as an `ETag`.
@@ -645,7 +645,7 @@ impl<'a> HubRequest<'a> {
             file.is_at_commit && !file_url::is_at_commit(client_request.url());
         Content {
             kind: ContentKind::HubFile,
-            intent: client_request.intent(),
+            intent: client_request.read_intent(),
             task: match file.digest {
                 Some(digest) => self.task_for_digest(&file.url, digest),
                 None => name::for_version(
@@ -689,7 +689,7 @@ impl<'a> HubRequest<'a> {
 
 /// Returns a request with the headers and credentials of the client's `original` request. It asks
 /// for the plain bytes of the file at `url`, and not for compressed bytes or the file's metadata.
-fn raw_file_request(original: &UpstreamRequest, url: Uri) -> UpstreamRequest {
+fn uncompressed_file_request(original: &UpstreamRequest, url: Uri) -> UpstreamRequest {
     let mut headers = original.headers.clone();
     headers.insert(ACCEPT, HeaderValue::from_static("*/*"));
     headers.insert(ACCEPT_ENCODING, HeaderValue::from_static("identity"));
@@ -699,10 +699,10 @@ fn raw_file_request(original: &UpstreamRequest, url: Uri) -> UpstreamRequest {
     }
 }
 
-/// Like `raw_file_request`, but without the client's range and conditions. The agent uses it for
-/// requests of its own with the client's credentials.
+/// Like `uncompressed_file_request`, but without the client's range and conditions. The agent uses
+/// it for requests of its own with the client's credentials.
 fn whole_unconditional_request(original: &UpstreamRequest, url: Uri) -> UpstreamRequest {
-    let mut request = raw_file_request(original, url);
+    let mut request = uncompressed_file_request(original, url);
     for name in CONDITIONAL_HEADERS.into_iter().chain([RANGE]) {
         request.headers.remove(name);
     }

@@ -142,7 +142,9 @@ impl Failure {
     pub(crate) fn may_be_outage(&self) -> bool {
         match self {
             Self::NoUsableResponse(error) => error.is_outage_or_rate_limit(),
-            _ => self.error_class().is_some_and(ErrorClass::is_outage),
+            _ => self
+                .error_class()
+                .is_some_and(ErrorClass::is_outage_or_rate_limit),
         }
     }
 

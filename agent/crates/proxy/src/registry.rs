@@ -207,7 +207,7 @@ impl Adapter for RegistryRequest<'_> {
             upstream: ProbeTarget::new(
                 &client_request.contacted_server,
                 &root,
-                ProbeRole::Content,
+                ProbeRole::ContactedServer,
             )?,
             token_service: self
                 .state

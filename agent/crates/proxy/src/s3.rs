@@ -394,7 +394,7 @@ impl S3Request<'_> {
         let checked = blobs.check_resumption(
             all_versions_key,
             object.length,
-            client_request.intent(),
+            client_request.read_intent(),
             range,
         );
         checked.await.map_err(|_| Refusal::UnsafeResume)
@@ -566,7 +566,7 @@ impl S3Request<'_> {
             kind: ContentKind::File,
             task: Some(task),
             digest: None,
-            intent: client_request.intent(),
+            intent: client_request.read_intent(),
             grant: Ok(Grant {
                 length: Some(length),
                 headers: object.headers,

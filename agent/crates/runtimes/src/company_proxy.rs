@@ -24,7 +24,7 @@ pub(super) fn find(setup: &RuntimeSetup<'_>) -> Option<Problem> {
         // `proxy::refuse_other_proxy`.
         RuntimeKind::Docker => return None,
     };
-    let unit = SystemdUnit::read(&setup.root, unit_name).ok()?;
+    let unit = SystemdUnit::read(&setup.host_fs, unit_name).ok()?;
     let proxy = unit.proxy_variable("HTTPS_PROXY")?;
     if proxy.value.is_empty() || proxy.value == setup.agent_url() {
         return None;

@@ -188,7 +188,7 @@ async fn run_test(
     hosts: &[HostPort],
 ) -> Result<Observations, NoTestReason> {
     let api = RuntimeApi::find(setup);
-    let is_runtime_expected = setup.root.is_own_root() && setup.runtime() != Runtime::Podman;
+    let is_runtime_expected = setup.host_fs.is_own_root() && setup.runtime() != Runtime::Podman;
     if !api.exists() && !is_runtime_expected {
         return Err(NoTestReason::NoRuntime);
     }

@@ -63,7 +63,7 @@ pub(super) fn plan(setup: &RuntimeSetup<'_>) -> anyhow::Result<RuntimePlan> {
     }
     let flavour = match setup.args.containerd {
         Some(flavour) => flavour,
-        None => ContainerdFlavour::detect(&setup.root)?,
+        None => ContainerdFlavour::detect(&setup.host_fs)?,
     };
     let mut plan = plan_mirror_files(setup, flavour)?;
     // This lets the agent read containerd's blobs, so that the agent stores no second copy of a
@@ -75,25 +75,25 @@ pub(super) fn plan(setup: &RuntimeSetup<'_>) -> anyhow::Result<RuntimePlan> {
 /// Returns which distribution's containerd is meant. If the host has several and the arguments name
 /// none, this returns `System` (the host's own containerd), whereas `plan` fails.
 fn flavour_or_system(setup: &RuntimeSetup<'_>) -> ContainerdFlavour {
-    let detected = || ContainerdFlavour::detect(&setup.root).ok();
+    let detected = || ContainerdFlavour::detect(&setup.host_fs).ok();
     let flavour = setup.args.containerd.or_else(detected);
     flavour.unwrap_or(ContainerdFlavour::System)
 }
 
 /// Returns where containerd's socket lies in this process's file system.
 pub(super) fn socket(setup: &RuntimeSetup<'_>) -> PathBuf {
-    let host_fs = &setup.root;
+    let host_fs = &setup.host_fs;
     let flavour = flavour_or_system(setup);
     let settings = ContainerdSettings::read(host_fs, &[MAIN_CONFIG_FILE.into()]).ok();
     let settings = settings.filter(|_| flavour == ContainerdFlavour::System);
     let configured_path = settings.as_ref().and_then(ContainerdSettings::socket_path);
     let path = configured_path.unwrap_or(flavour.layout().socket);
-    host_fs.locate(&host_fs.resolve_symlinks(Path::new(path)))
+    host_fs.rooted_path(&host_fs.resolve_symlinks(Path::new(path)))
 }
 
 /// Returns the command that restarts containerd.
 pub(super) fn restart_command(setup: &RuntimeSetup<'_>) -> &'static str {
-    flavour_or_system(setup).restart_command(&setup.root)
+    flavour_or_system(setup).restart_command(&setup.host_fs)
 }
 
 /// Plans the files that name the agent: `hosts.toml`, or `registries.yaml` on k3s and RKE2.
@@ -101,7 +101,7 @@ fn plan_mirror_files(
     setup: &RuntimeSetup<'_>,
     flavour: ContainerdFlavour,
 ) -> anyhow::Result<RuntimePlan> {
-    let host_fs = &setup.root;
+    let host_fs = &setup.host_fs;
     // `lookup.folders` has the directories in which containerd looks for `hosts.toml` files (its
     // setting `config_path`). If the list is empty, containerd reads no such file.
     let (mut lookup, settings) = match flavour {
@@ -196,10 +196,10 @@ fn k0s_lookup(setup: &RuntimeSetup<'_>) -> anyhow::Result<(HostsLookup, Containe
     let mut files = vec![K0S_CONFIG_FILE.into()];
     files.extend(
         setup
-            .root
+            .host_fs
             .files_with_extension(Path::new(K0S_DROP_INS), "toml")?,
     );
-    let settings = ContainerdSettings::read(&setup.root, &files)?;
+    let settings = ContainerdSettings::read(&setup.host_fs, &files)?;
     if settings.config_path().is_some() {
         return Ok((HostsLookup::from_settings(&settings)?, settings));
     }

@@ -107,7 +107,7 @@ pub(super) fn mirrors(config: &Config) -> Vec<CrioMirror> {
 /// Plans the files that make these clients pull through the agent. A `DesiredFile::wholly_owned` is
 /// a file whose whole content comes from `darter node configure`.
 pub(super) fn plan(setup: &RuntimeSetup<'_>) -> anyhow::Result<RuntimePlan> {
-    let root = &setup.root;
+    let root = &setup.host_fs;
     let available_mirrors = mirrors(&setup.config);
     let mut plan = RuntimePlan::default();
     if setup.args.as_proxy && !setup.can_be_crio_proxy() {
@@ -147,7 +147,7 @@ pub(super) fn plan(setup: &RuntimeSetup<'_>) -> anyhow::Result<RuntimePlan> {
                     has_entry_with_agent = true;
                     // The operator is told if the runtime asks another mirror before the agent.
                     if first != address {
-                        plan.add_host_before_agent(Some(host), file, &first);
+                        plan.record_host_before_agent(Some(host), file, &first);
                     }
                 }
             }
@@ -180,7 +180,7 @@ pub(super) fn plan(setup: &RuntimeSetup<'_>) -> anyhow::Result<RuntimePlan> {
                 }
             }
             used_mirrors.push(mirror);
-            if let Some(cert) = setup.tls_cert() {
+            if let Some(cert) = setup.agent_cert_file() {
                 let path = Path::new(CERTS_DIR).join(address).join(AGENT_CERT_FILE);
                 plan.files
                     .push(DesiredFile::wholly_owned(path, read_certificate(cert)?));
@@ -224,7 +224,7 @@ pub(super) fn plan(setup: &RuntimeSetup<'_>) -> anyhow::Result<RuntimePlan> {
 /// Adds the files that make the agent CRI-O's proxy: a drop-in for CRI-O's systemd unit, and copies
 /// of the agent's CA.
 fn add_proxy(setup: &RuntimeSetup<'_>, plan: &mut RuntimePlan) -> anyhow::Result<()> {
-    let root = &setup.root;
+    let root = &setup.host_fs;
     // `identity` is the CA with which the agent intercepts TLS, or one certificate for all hosts.
     let Some(identity) = &setup.config.hijack.identity else {
         return Ok(());
@@ -244,7 +244,9 @@ fn add_proxy(setup: &RuntimeSetup<'_>, plan: &mut RuntimePlan) -> anyhow::Result
         // certificates in docker's, so an existing directory is preferred. See `dockerCertDir` in
         // <https://github.com/containers/image/blob/v5.34.0/docker/docker_client.go>
         let folders = [CERTS_DIR, docker::CERTS_DIR].map(|certs| Path::new(certs).join(&name));
-        let existing = folders.iter().find(|folder| root.locate(folder).exists());
+        let existing = folders
+            .iter()
+            .find(|folder| root.rooted_path(folder).exists());
         let path = existing.unwrap_or(&folders[0]).join(AGENT_CERT_FILE);
         plan.files
             .push(DesiredFile::wholly_owned(path, certificate.clone()));
@@ -270,7 +272,7 @@ fn read_config_files(root: &FsRoot) -> anyhow::Result<Vec<(PathBuf, DocumentMut)
     let main = MAIN_FILES
         .map(PathBuf::from)
         .into_iter()
-        .find(|file| root.locate(file).exists());
+        .find(|file| root.rooted_path(file).exists());
     let other_drop_ins = drop_ins
         .into_values()
         .filter(|file| file != Path::new(DROP_IN));
@@ -327,7 +329,7 @@ fn missing_mirror(config: &Config, hosts: &[HostPort]) -> Problem {
 /// Returns the TOML that lists the agent as a registry's mirror. Its key `insecure` lets the
 /// runtime use plain HTTP.
 fn mirror_entry(setup: &RuntimeSetup<'_>, mirror: &CrioMirror) -> String {
-    let insecure = if setup.tls_cert().is_none() {
+    let insecure = if setup.agent_cert_file().is_none() {
         "insecure = true\n"
     } else {
         ""

@@ -35,7 +35,7 @@ pub(super) const CERTS_DIR: &str = proxy::DOCKER_CERTS;
 /// Plans the files for docker.
 pub(super) fn plan(setup: &RuntimeSetup<'_>) -> anyhow::Result<RuntimePlan> {
     let config = &setup.config;
-    let root = &setup.root;
+    let root = &setup.host_fs;
     let no_proxy = &setup.args.no_proxy;
     refuse_registries_in_no_proxy(&setup.registries, no_proxy)?;
     let plain_http = plain_http_registries(root, config, no_proxy)?;
@@ -239,9 +239,9 @@ fn trust_agent_ca(
     let is_inherited = hosts.inherited_from().is_some();
     // containerd's lookup prefers a directory with a name like `example.org_5000_` to
     // `example.org:5000`. If the former exists, it needs the CA too.
-    if hosts.folder != certs_dir.join(name) {
+    if hosts.own_folder != certs_dir.join(name) {
         plan.files.push(DesiredFile::wholly_owned(
-            hosts.folder.join(AGENT_CERT_FILE),
+            hosts.own_folder.join(AGENT_CERT_FILE),
             certificate.to_owned(),
         ));
     }
@@ -252,7 +252,7 @@ fn trust_agent_ca(
     if !hosts.is_from_toml && (!is_inherited || document.is_empty()) {
         return Ok(());
     }
-    let path = hosts.folder.join(HOSTS_FILE);
+    let path = hosts.own_folder.join(HOSTS_FILE);
     let is_url_intercepted = |url: &str| {
         let rest = url.split_once("://").map_or(url, |(_, rest)| rest);
         let host = rest
@@ -295,7 +295,7 @@ fn trust_agent_ca(
     plan.files.push(DesiredFile::partly_owned(
         path,
         document.to_string(),
-        hosts.mode,
+        hosts.file_mode,
     ));
     Ok(())
 }
@@ -378,7 +378,7 @@ pub(super) fn likely_causes(setup: &RuntimeSetup<'_>, info: &Value) -> Vec<Likel
     let needs_restart = LikelyCause::for_all_registries(Problem::new(
         "docker runs without the agent as its proxy. It reads that setting only when it starts"
             .to_owned(),
-        restart_step(&setup.root),
+        restart_step(&setup.host_fs),
     ));
     if info["HttpsProxy"] != agent_url {
         return vec![needs_restart];

@@ -83,7 +83,7 @@ impl ContainerdFlavour {
     /// role.
     pub(super) fn restart_command(self, root: &FsRoot) -> &'static str {
         match self.layout().other_role {
-            Some(role) if root.locate(Path::new(role.marker)).exists() => role.restart_command,
+            Some(role) if root.rooted_path(Path::new(role.marker)).exists() => role.restart_command,
             _ => self.layout().restart_command,
         }
     }
@@ -91,7 +91,7 @@ impl ContainerdFlavour {
     /// Detects the flavour of containerd on a host. Assumes `System` if it finds none, and fails if
     /// it finds several.
     pub(super) fn detect(root: &FsRoot) -> anyhow::Result<Self> {
-        let exists = |marker: &&str| root.locate(Path::new(marker)).exists();
+        let exists = |marker: &&str| root.rooted_path(Path::new(marker)).exists();
         let mut found = Self::value_variants().to_vec();
         found.retain(|flavour| flavour.layout().markers.iter().any(exists));
         if found.len() > 1 {

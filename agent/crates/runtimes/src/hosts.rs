@@ -5,8 +5,8 @@
 //! have a subdirectory per registry. A *host* is a server that a `hosts.toml` lists for its
 //! registry, either under `host` or as the top-level `server`.
 //!
-//! Paths are those that containerd sees. `FsRoot::locate` maps such a path to where this process
-//! finds the file.
+//! Paths are those that containerd sees. `FsRoot::rooted_path` maps such a path to where this
+//! process finds the file.
 //!
 //! If docker uses containerd's image store, it reads such files too, from a directory of its own;
 //! see `docker::trust_agent_ca`.
@@ -39,7 +39,7 @@ pub(super) const DEFAULT_FOLDER: &str = "_default";
 #[derive(Debug)]
 pub(super) struct HostsConfig {
     /// The registry's own directory, which may not exist.
-    pub(super) folder: PathBuf,
+    pub(super) own_folder: PathBuf,
     /// The directory that the settings were read from, if any. It may be `_default`, or lie in a
     /// later directory of `config_path`.
     pub(super) source_folder: Option<PathBuf>,
@@ -49,7 +49,7 @@ pub(super) struct HostsConfig {
     pub(super) document: DocumentMut,
     /// The permissions for a new `hosts.toml`. A copy gets those of the file that it inherits from,
     /// because it contains the same secrets.
-    pub(super) mode: u32,
+    pub(super) file_mode: u32,
 }
 
 impl HostsConfig {
@@ -75,13 +75,13 @@ impl HostsConfig {
             std::iter::once(first_folder).chain(later_folders.iter().map(PathBuf::as_path));
         let source_folder = folders
             .flat_map(|folder| names.iter().map(|name| folder.join(name)))
-            .find(|candidate| root.locate(candidate).exists());
+            .find(|candidate| root.rooted_path(candidate).exists());
         let mut config = Self {
-            folder: first_folder.join(name),
+            own_folder: first_folder.join(name),
             source_folder: None,
             is_from_toml: false,
             document: DocumentMut::new(),
-            mode: atomic_file::PUBLIC_MODE,
+            file_mode: atomic_file::PUBLIC_MODE,
         };
         let Some(source_folder) = source_folder else {
             return Ok(config);
@@ -114,13 +114,13 @@ impl HostsConfig {
         {
             // The registry already has its own directory below the first directory of
             // `config_path`.
-            config.folder.clone_from(&source_folder);
+            config.own_folder.clone_from(&source_folder);
         } else {
             // The settings come from `_default` or from a later directory of `config_path`, and
             // will be copied to a new directory.
             make_certificate_paths_absolute(config.document.as_table_mut(), &source_folder);
-            config.mode = fs::metadata(root.locate(&file))
-                .map_or(config.mode, |meta| meta.permissions().mode() & 0o777);
+            config.file_mode = fs::metadata(root.rooted_path(&file))
+                .map_or(config.file_mode, |meta| meta.permissions().mode() & 0o777);
         }
         config.source_folder = Some(source_folder);
         Ok(config)
@@ -143,7 +143,7 @@ impl HostsConfig {
     pub(super) fn inherited_from(&self) -> Option<&Path> {
         self.source_folder
             .as_deref()
-            .filter(|source| *source != self.folder)
+            .filter(|source| *source != self.own_folder)
     }
 }
 
@@ -166,7 +166,7 @@ pub(super) fn settings_from_certificate_files(
         .map(|cert| {
             let key = cert.with_extension("key");
             let text = |path: &Path| path.display().to_string();
-            if root.locate(&key).exists() {
+            if root.rooted_path(&key).exists() {
                 Value::from([text(&cert), text(&key)].into_iter().collect::<Array>())
             } else {
                 text(&cert).into()

@@ -16,7 +16,7 @@
 //! Restarting the runtime is left to the operator, because it stops containers on some hosts.
 
 pub mod args;
-// Replacements for `print` and `print_error`, whose output the test harness captures.
+// Replacements for `print` and `print_to_stderr`, whose output the test harness captures.
 #[cfg(test)]
 mod captured;
 // Finds the outbound HTTP proxy through which the runtime reaches registries.
@@ -67,12 +67,12 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, anyhow, bail};
 #[cfg(not(test))]
-use darter_common::terminal::{print, print_error};
+use darter_common::terminal::{print, print_to_stderr};
 use darter_config::{Config, HostPort, imported_cas};
 
 use args::{NodeConfigureArgs, RegistryChoice, RuntimeKind};
 #[cfg(test)]
-use captured::{print, print_error};
+use captured::{print, print_to_stderr};
 use names::registry_name;
 pub use problem::remove_saved_problems;
 use problem::{PROBLEMS_FILE, Problem};
@@ -96,7 +96,7 @@ impl<'a> RuntimeSetup<'a> {
             is_in_pod: false,
             containerd_version: None,
             change_record: ChangeRecord::load(&root, args.runtime)?,
-            root,
+            host_fs: root,
             config,
             registries: Vec::new(),
         };
@@ -146,7 +146,7 @@ fn undo(args: &NodeConfigureArgs, config: Option<&Config>) -> anyhow::Result<()>
         tls::save_imported_cas(&cas_file, args.runtime, Vec::new())?;
     }
     if let Some(config) = config {
-        let cache_dir_below_root = root.locate(&config.cache.dir);
+        let cache_dir_below_root = root.rooted_path(&config.cache.dir);
         remove_saved_problems(&cache_dir_below_root).context(PROBLEMS_FILE)?;
     }
     let next_steps = None;
@@ -171,7 +171,7 @@ fn imported_ca_file(args: &NodeConfigureArgs, config: Option<&Config>) -> Option
         return Some(args.config.with_file_name(imported_cas::FILE_NAME));
     }
     Some(
-        root.locate(&config?.cache.dir)
+        root.rooted_path(&config?.cache.dir)
             .join(imported_cas::FILE_NAME),
     )
 }
@@ -181,12 +181,12 @@ async fn connect_runtime(args: &NodeConfigureArgs, config: Config) -> anyhow::Re
     let cas_file =
         imported_ca_file(args, Some(&config)).context("the working directory is unknown")?;
     let mut setup = RuntimeSetup::new(args, config)?;
-    if args.pull.is_some() && !setup.root.is_own_root() {
+    if args.pull.is_some() && !setup.host_fs.is_own_root() {
         bail!("--pull uses this host's runtime, so it cannot be combined with --root");
     }
     // The agent's CA may be limited to other hosts than those in `hijack.hosts`.
     if let Some(problem) = setup.config.hijack.unsignable_hosts_problem() {
-        print_error(&format!("WARNING: {problem}"));
+        print_to_stderr(&format!("WARNING: {problem}"));
     }
     setup.query_runtime_version().await;
     let (mut plan, mut record) = plan_changes(&mut setup).map_err(|error| {
@@ -204,14 +204,14 @@ async fn connect_runtime(args: &NodeConfigureArgs, config: Config) -> anyhow::Re
         .tls
         .client_certificate_warnings(&setup.config, &setup.registries);
     for warning in &certificate_warnings {
-        print_error(warning);
+        print_to_stderr(warning);
     }
 
     // The CAs are saved before the probe, because the agent needs them to reach the registries.
     let mut notes = Vec::new();
     let cas = plan
         .tls
-        .cas_to_import(&setup.root, args.runtime, &setup.config);
+        .cas_to_import(&setup.host_fs, args.runtime, &setup.config);
     // `earlier_cas` is `Some` only if the list of imported CAs has changed.
     let earlier_cas = tls::import_cas(&cas_file, args.runtime, cas, &mut notes);
     let changes_runtime_files = plan.files.iter().any(|file| file.needs_writing);
@@ -221,7 +221,9 @@ async fn connect_runtime(args: &NodeConfigureArgs, config: Config) -> anyhow::Re
     let may_lack_client_certificate = !certificate_warnings.is_empty() && !args.force;
     let has_image_to_probe = args.probe.is_some();
     if changes_anything && args.force {
-        print_error("WARNING: --force skips the probe; pulls may fail if the agent does not work");
+        print_to_stderr(
+            "WARNING: --force skips the probe; pulls may fail if the agent does not work",
+        );
     } else if changes_anything || has_image_to_probe || may_lack_client_certificate {
         // This loads the CAs that were just saved.
         setup.config = setup.config.reload_files()?;
@@ -235,7 +237,7 @@ async fn connect_runtime(args: &NodeConfigureArgs, config: Config) -> anyhow::Re
             } else {
                 // Only the CAs have changed. The runtime's files already name the agent, so failing
                 // here would not protect any pull from a broken agent.
-                print_error(&format!("WARNING: the probe failed: {error:#}"));
+                print_to_stderr(&format!("WARNING: the probe failed: {error:#}"));
                 let non_registries = Vec::new();
                 probe_result = Ok(non_registries);
             }
@@ -243,7 +245,7 @@ async fn connect_runtime(args: &NodeConfigureArgs, config: Config) -> anyhow::Re
         // If the runtime reaches registries through an outbound HTTP proxy, the probe may have
         // failed because the agent does not use that proxy.
         if let (Err(_), Some(proxy_problem)) = (&probe_result, company_proxy::find(&setup)) {
-            print_error(&proxy_problem.to_string());
+            print_to_stderr(&proxy_problem.to_string());
         }
         let non_registries = probe_result
             .context("the probe failed, so nothing was written (--force writes anyway)")?;
@@ -260,7 +262,7 @@ async fn connect_runtime(args: &NodeConfigureArgs, config: Config) -> anyhow::Re
     }
     let file_outcomes = write_files(&setup, &mut plan, record)?;
     for note in notes.iter().chain(&plan.notes) {
-        print_error(note);
+        print_to_stderr(note);
     }
     let connection_test = connection::test(&setup, &plan).await;
     // If the test has run, its problems say all that the operator still has to do. An empty text
@@ -270,7 +272,7 @@ async fn connect_runtime(args: &NodeConfigureArgs, config: Config) -> anyhow::Re
     } else {
         plan.next_steps
     };
-    let mut lines = report_lines(&setup.root, args.runtime, &file_outcomes, next_steps);
+    let mut lines = report_lines(&setup.host_fs, args.runtime, &file_outcomes, next_steps);
     lines.extend(connection_test.summary);
     if changes_runtime_files && connection_test.is_tested && args.runtime == RuntimeKind::Containerd
     {
@@ -312,7 +314,7 @@ fn plan_changes(setup: &mut RuntimeSetup<'_>) -> anyhow::Result<(RuntimePlan, Ch
         .registries
         .retain(|host| !plan.left_to_operator.contains(host));
     let mut record = setup.change_record.clone();
-    record.plan_and_record_writes(&setup.root, &mut plan.files)?;
+    record.plan_and_record_writes(&setup.host_fs, &mut plan.files)?;
     Ok((plan, record))
 }
 
@@ -323,7 +325,7 @@ fn write_files(
     plan: &mut RuntimePlan,
     mut record: ChangeRecord,
 ) -> anyhow::Result<Vec<(PathBuf, &'static str)>> {
-    let root = &setup.root;
+    let root = &setup.host_fs;
     let runtime = setup.args.runtime;
     let mut file_outcomes = Vec::new();
     if setup.should_remove_proxy_drop_in() {
@@ -432,7 +434,10 @@ fn report_lines(
 /// from the agent's configuration. With `--registry '*'` they come from both.
 fn registries_to_configure(setup: &RuntimeSetup<'_>) -> anyhow::Result<Vec<HostPort>> {
     let RuntimeSetup {
-        args, root, config, ..
+        args,
+        host_fs: root,
+        config,
+        ..
     } = setup;
     let mirrored_registry = || {
         config

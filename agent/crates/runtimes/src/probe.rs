@@ -10,7 +10,7 @@ use std::time::Duration;
 use anyhow::{Context as _, bail};
 use darter_common::image::manifest_accept_header;
 use darter_common::readable::sanitized;
-use darter_common::terminal::print_error;
+use darter_common::terminal::print_to_stderr;
 use darter_config::{Config, HostPort, TlsIdentity};
 use darter_tools::admin_client::AdminArgs;
 use darter_tools::client::RegistryClient;
@@ -95,7 +95,7 @@ pub(super) async fn run(
                 );
                 non_registries.push((host.clone(), explanation));
             }
-            _ if is_unreachable_insecure_registry(setup, host).await => print_error(&format!(
+            _ if is_unreachable_insecure_registry(setup, host).await => print_to_stderr(&format!(
                 "{name} is in docker's insecure-registries, but is down, so it was not probed"
             )),
             _ => {

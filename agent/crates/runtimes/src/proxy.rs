@@ -157,7 +157,10 @@ pub(super) fn add_drop_in(
 /// Returns the drop-in's lines for `NO_PROXY`. They also list the hosts that an earlier invocation
 /// of `darter node configure` has put there.
 fn no_proxy_lines(setup: &RuntimeSetup<'_>, service: &str) -> anyhow::Result<String> {
-    let earlier_text = setup.root.read(&drop_in_path(service))?.unwrap_or_default();
+    let earlier_text = setup
+        .host_fs
+        .read(&drop_in_path(service))?
+        .unwrap_or_default();
     let earlier_list = earlier_text.lines().find_map(|line| {
         line.strip_prefix("Environment=\"NO_PROXY=")?
             .strip_suffix('"')

@@ -14,7 +14,7 @@
 //! In `registries.yaml`, `mirrors` has an entry per registry, whose *endpoints* are the URLs that
 //! containerd tries in order. `configs` has the TLS settings and credentials of each server.
 //!
-//! All paths here are paths of the host. They are read through `setup.root`, the host's file
+//! All paths here are paths of the host. They are read through `setup.host_fs`, the host's file
 //! system, which may be mounted below a directory of this process, as in a container.
 
 use std::net::IpAddr;
@@ -66,7 +66,7 @@ pub(super) fn generated_folder(kind: ContainerdFlavour) -> PathBuf {
 /// <https://github.com/k3s-io/docs/blob/116507ceb37fcbd1812c8c12734390d186bbc134/docs/installation/registry-mirror.md>
 pub(super) fn check_no_embedded_mirror(hosts: &HostsConfig) -> Result<(), Problem> {
     let owns_hosts_folder =
-        |kind: &ContainerdFlavour| hosts.folder.starts_with(generated_folder(*kind));
+        |kind: &ContainerdFlavour| hosts.own_folder.starts_with(generated_folder(*kind));
     let kinds = [ContainerdFlavour::K3s, ContainerdFlavour::Rke2];
     let Some(kind) = kinds
         .into_iter()
@@ -127,7 +127,7 @@ pub(super) fn plan(
     registries: &[HostPort],
 ) -> anyhow::Result<RuntimePlan> {
     let path = registries_yaml_path(kind);
-    let mut text = setup.root.read(&path)?.unwrap_or_default();
+    let mut text = setup.host_fs.read(&path)?.unwrap_or_default();
     let mut plan = RuntimePlan::default();
     let mut listed_in_yaml = Vec::new();
     let yaml_settings = parse_yaml(&path, &text)?;
@@ -142,7 +142,7 @@ pub(super) fn plan(
         plan.add_or_refuse_registry(setup, host, |plan| {
             let name = registry_name(host);
             if let Ok(hosts) =
-                HostsConfig::find(&setup.root, &certs_folder, NO_FURTHER_FOLDERS, &name)
+                HostsConfig::find(&setup.host_fs, &certs_folder, NO_FURTHER_FOLDERS, &name)
             {
                 check_no_embedded_mirror(&hosts)?;
             }
@@ -156,7 +156,7 @@ pub(super) fn plan(
             let file = DesiredFile::partly_owned(&path, changed_text, PUBLIC_MODE);
             // This fails if the file may not be written, for example because it is a link.
             // `change_record` has what earlier runs of the command have written.
-            setup.change_record.check_may_write(&setup.root, &file)?;
+            setup.change_record.check_may_write(&setup.host_fs, &file)?;
             text = file.text;
             listed_in_yaml.push(host);
             Ok(())
@@ -173,7 +173,7 @@ pub(super) fn plan(
             command_line_name(&kind),
             path.display()
         ),
-        format!("run {}", kind.restart_command(&setup.root)),
+        format!("run {}", kind.restart_command(&setup.host_fs)),
     );
     // The module `connection` later tests whether containerd pulls through the agent. The problem
     // is reported only for those registries in `not_in_effect` that fail that test.
@@ -194,7 +194,7 @@ fn with_agent(
     plan: &mut RuntimePlan,
 ) -> anyhow::Result<String> {
     let agent_url = setup.agent_url();
-    if let Some(cert) = setup.tls_cert() {
+    if let Some(cert) = setup.agent_cert_file() {
         let agent_address = setup.proxy_address();
         let cert = cert.display();
         let ca_file =
@@ -271,7 +271,7 @@ fn with_agent(
 /// Returns whether the distribution has already generated containerd's files with the agent for the
 /// registry `host`.
 fn is_in_effect(setup: &RuntimeSetup<'_>, kind: ContainerdFlavour, host: &HostPort) -> bool {
-    let root = &setup.root;
+    let root = &setup.host_fs;
     let folder = generated_folder(kind);
     let agent_url = setup.agent_url();
     let certs_folder = folder.join("certs.d");
@@ -298,7 +298,7 @@ fn plan_hosts_file(
 ) -> anyhow::Result<Option<DesiredFile>> {
     let folder = generated_folder(kind);
     let has_config_path = setup
-        .root
+        .host_fs
         .read(&folder.join("config.toml"))?
         .is_some_and(|text| text.contains("config_path"));
     let registry_name = registry_name(host);
@@ -317,13 +317,13 @@ fn plan_hosts_file(
         value(super::names::server_url(host, &setup.config)),
     );
     let upstream_host = upstream::find(setup, &path, &document, host)?;
-    let agent = agent_entry(&upstream_host, setup.tls_cert());
+    let agent = agent_entry(&upstream_host, setup.agent_cert_file());
     let mut hosts = Table::new();
     hosts.set_implicit(true);
     hosts.insert(&setup.agent_url(), Item::Table(agent));
     document.insert("host", Item::Table(hosts));
     let text = document.to_string();
-    let existing = setup.root.read(&path)?;
+    let existing = setup.host_fs.read(&path)?;
     if existing.is_some_and(|existing| existing != text) {
         return Ok(None);
     }

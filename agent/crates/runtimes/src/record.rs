@@ -136,7 +136,7 @@ impl ChangeRecord {
     ) -> anyhow::Result<Option<String>> {
         let current = FileRecord::read_current(root, &file.path, file.is_symlink)?;
         let shown = file.path.display();
-        if !file.is_symlink && root.locate(&file.path).is_symlink() {
+        if !file.is_symlink && root.rooted_path(&file.path).is_symlink() {
             bail!("{shown} is a link, so it was left unchanged");
         }
         if let Some(text) = &current
@@ -356,22 +356,24 @@ fn restore(
                     root.set_mode(&entry.path, mode)?;
                 }
             }
-            None => fs::remove_file(root.locate(&entry.path))
+            None => fs::remove_file(root.rooted_path(&entry.path))
                 .with_context(|| entry.path.display().to_string())?,
         }
     }
     if record.files.is_empty() {
-        match fs::remove_file(root.locate(&record_path(runtime))) {
+        match fs::remove_file(root.rooted_path(&record_path(runtime))) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             removed => removed.with_context(|| record_path(runtime).display().to_string())?,
         }
     }
     for folder in record.folders.iter().rev() {
         // A directory that has gained other files is not empty, so it stays.
-        let _ = fs::remove_dir(root.locate(folder));
+        let _ = fs::remove_dir(root.rooted_path(folder));
     }
     if !record.files.is_empty() {
-        record.folders.retain(|folder| root.locate(folder).exists());
+        record
+            .folders
+            .retain(|folder| root.rooted_path(folder).exists());
         record.save(root, runtime)?;
     }
     if has_edited {
@@ -399,7 +401,7 @@ mod tests {
         let root = FsRoot::new(folder.path());
         let runtime = RuntimeKind::Containerd;
         ChangeRecord::default().save(&root, runtime).unwrap();
-        let file = root.locate(&record_path(runtime));
+        let file = root.rooted_path(&record_path(runtime));
         let text = fs::read_to_string(&file).unwrap();
         assert!(text.contains("\"version\": 1"), "{text}");
         fs::write(&file, r#"{"version": 2, "files": "another form"}"#).unwrap();

@@ -33,7 +33,7 @@ pub(super) struct FsRoot {
 #[must_use]
 pub fn locate_below(root: &Path, path: &Path) -> PathBuf {
     let root = FsRoot::new(root);
-    root.locate(&root.resolve_symlinks(path))
+    root.rooted_path(&root.resolve_symlinks(path))
 }
 
 impl FsRoot {
@@ -63,7 +63,7 @@ impl FsRoot {
 
     /// Returns the path at which this process finds the host's `path`. A `..` is dropped and not
     /// followed, so a path that may contain one needs `resolve_symlinks` first.
-    pub(super) fn locate(&self, path: &Path) -> PathBuf {
+    pub(super) fn rooted_path(&self, path: &Path) -> PathBuf {
         if self.is_hidden(path) {
             // No file has the empty path, so every access to it fails as not found.
             return PathBuf::new();
@@ -79,7 +79,7 @@ impl FsRoot {
         if let Some(text) = self.overlay.get(path) {
             return Ok(text.clone());
         }
-        let real_path = self.locate(path);
+        let real_path = self.rooted_path(path);
         match fs::metadata(&real_path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             Err(error) => return Err(error).with_context(|| path.display().to_string()),
@@ -130,7 +130,7 @@ impl FsRoot {
 
     /// Lists a directory, sorted by name. A missing directory counts as empty.
     pub(super) fn entries(&self, directory: &Path) -> anyhow::Result<Vec<PathBuf>> {
-        let entries = match fs::read_dir(self.locate(directory)) {
+        let entries = match fs::read_dir(self.rooted_path(directory)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
             entries => entries.and_then(|entries| {
                 entries
@@ -154,7 +154,7 @@ impl FsRoot {
             if component == ".." {
                 resolved.pop();
             } else if followed_links < LINKS_MAX
-                && let Ok(target) = fs::read_link(self.locate(&resolved.join(&component)))
+                && let Ok(target) = fs::read_link(self.rooted_path(&resolved.join(&component)))
             {
                 followed_links += 1;
                 remaining.extend(target.iter().rev().map(ToOwned::to_owned));
@@ -168,7 +168,7 @@ impl FsRoot {
     /// Returns a symlink's target, an empty string for any other file, or `None` if the path does
     /// not exist.
     pub(super) fn read_link(&self, path: &Path) -> anyhow::Result<Option<String>> {
-        match fs::read_link(self.locate(path)) {
+        match fs::read_link(self.rooted_path(path)) {
             Ok(target) => Ok(Some(target.display().to_string())),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
             Err(error) if error.kind() == io::ErrorKind::InvalidInput => Ok(Some(String::new())),
@@ -178,7 +178,7 @@ impl FsRoot {
 
     /// Creates or replaces a symlink at `path`.
     pub(super) fn write_symlink(&self, path: &Path, target: &str) -> anyhow::Result<()> {
-        let real_path = self.locate(path);
+        let real_path = self.rooted_path(path);
         if real_path.is_symlink() {
             fs::remove_file(&real_path).with_context(|| path.display().to_string())?;
         }
@@ -188,7 +188,7 @@ impl FsRoot {
     /// Writes a file, preserving the permissions and owner of an existing one. `mode` applies only
     /// to a new file.
     pub(super) fn write(&self, path: &Path, text: &str, mode: u32) -> anyhow::Result<()> {
-        let real_path = self.locate(path);
+        let real_path = self.rooted_path(path);
         let path_for_error = || path.display().to_string();
         // A symlink at `path` is replaced by the file, which counts as new. It must not inherit the
         // symlink's mode, which is always 0777.
@@ -211,12 +211,12 @@ impl FsRoot {
 
     /// Returns the permissions of a file, or `None` if it does not exist.
     pub(super) fn mode(&self, path: &Path) -> Option<u32> {
-        let meta = fs::metadata(self.locate(path)).ok()?;
+        let meta = fs::metadata(self.rooted_path(path)).ok()?;
         Some(meta.permissions().mode() & 0o7777)
     }
 
     pub(super) fn set_mode(&self, path: &Path, mode: u32) -> anyhow::Result<()> {
-        fs::set_permissions(self.locate(path), fs::Permissions::from_mode(mode))
+        fs::set_permissions(self.rooted_path(path), fs::Permissions::from_mode(mode))
             .with_context(|| path.display().to_string())
     }
 
@@ -224,10 +224,10 @@ impl FsRoot {
     pub(super) fn create_dirs(&self, directory: &Path) -> anyhow::Result<Vec<PathBuf>> {
         let missing = directory
             .ancestors()
-            .take_while(|directory| !self.locate(directory).exists());
+            .take_while(|directory| !self.rooted_path(directory).exists());
         let mut missing: Vec<_> = missing.map(Path::to_owned).collect();
         missing.reverse();
-        fs::create_dir_all(self.locate(directory))
+        fs::create_dir_all(self.rooted_path(directory))
             .with_context(|| directory.display().to_string())?;
         Ok(missing)
     }

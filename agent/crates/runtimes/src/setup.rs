@@ -10,7 +10,7 @@ use std::net::SocketAddr;
 use std::path::Path;
 
 use darter_common::runtime::Runtime;
-use darter_common::terminal::print_error;
+use darter_common::terminal::print_to_stderr;
 use darter_config::{Config, HostPort};
 
 use super::args::{NodeConfigureArgs, RuntimeKind};
@@ -94,7 +94,7 @@ impl RuntimePlan {
         let note_count = self.notes.len();
         let result = step(self).and_then(|()| {
             for file in self.files.iter().skip(file_count) {
-                setup.change_record.check_may_write(&setup.root, file)?;
+                setup.change_record.check_may_write(&setup.host_fs, file)?;
             }
             Ok(())
         });
@@ -107,7 +107,7 @@ impl RuntimePlan {
 
     /// Records that `file` makes the runtime ask `other_host` before the agent, for `registry`.
     /// `None` stands for the unnamed registries.
-    pub(super) fn add_host_before_agent(
+    pub(super) fn record_host_before_agent(
         &mut self,
         registry: Option<&HostPort>,
         file: &Path,
@@ -146,8 +146,8 @@ impl RuntimePlan {
 pub(super) struct RuntimeSetup<'a> {
     pub(super) args: &'a NodeConfigureArgs,
     /// The host's file system, which may be mounted below a directory of this process, as in a
-    /// container. Its `locate` turns a path of the host into a path for this process.
-    pub(super) root: FsRoot,
+    /// container. Its `rooted_path` turns a path of the host into a path for this process.
+    pub(super) host_fs: FsRoot,
     /// The changes of earlier runs.
     pub(super) change_record: ChangeRecord,
     pub(super) config: Config,
@@ -178,10 +178,10 @@ impl RuntimeSetup<'_> {
             .into_iter()
             .map(|problem| problem.with_remedy_step(&rerun_step))
             .collect();
-        let cache_dir = self.root.locate(&self.config.cache.dir);
+        let cache_dir = self.host_fs.rooted_path(&self.config.cache.dir);
         problems.extend(self.untested_problems(&cache_dir));
         if let Err(error) = problem::save(&cache_dir, &problems) {
-            print_error(&format!("{error:#}"));
+            print_to_stderr(&format!("{error:#}"));
         }
     }
 
@@ -218,7 +218,7 @@ impl RuntimeSetup<'_> {
         match self.args.runtime {
             RuntimeKind::Containerd => Runtime::Containerd,
             RuntimeKind::Docker => Runtime::Docker,
-            RuntimeKind::Crio if self.is_in_pod || has_crio(&self.root) => Runtime::Crio,
+            RuntimeKind::Crio if self.is_in_pod || has_crio(&self.host_fs) => Runtime::Crio,
             RuntimeKind::Crio => Runtime::Podman,
         }
     }
@@ -245,13 +245,13 @@ impl RuntimeSetup<'_> {
     pub(super) fn can_be_crio_proxy(&self) -> bool {
         self.runtime() == Runtime::Crio
             && !self.config.hijack.hosts.is_empty()
-            && self.tls_cert().is_none()
+            && self.agent_cert_file().is_none()
     }
 
     /// Returns whether an earlier run, or the operator, has made the agent CRI-O's proxy.
     fn is_crio_proxy(&self) -> bool {
         let drop_in = drop_in_path(CRIO_SERVICE);
-        self.change_record.has_file(&drop_in) || self.root.locate(&drop_in).exists()
+        self.change_record.has_file(&drop_in) || self.host_fs.rooted_path(&drop_in).exists()
     }
 
     /// Returns whether this run removes the systemd drop-in with which an earlier run has made the
@@ -274,7 +274,7 @@ impl RuntimeSetup<'_> {
     }
 
     /// Returns the certificate of the agent's port for clients, if it serves TLS.
-    pub(super) fn tls_cert(&self) -> Option<&Path> {
+    pub(super) fn agent_cert_file(&self) -> Option<&Path> {
         self.config
             .proxy
             .tls
@@ -284,7 +284,7 @@ impl RuntimeSetup<'_> {
 
     /// Returns the URL of the agent's port for clients, as the runtime's files spell it.
     pub(super) fn agent_url(&self) -> String {
-        let scheme = if self.tls_cert().is_some() {
+        let scheme = if self.agent_cert_file().is_some() {
             "https"
         } else {
             "http"
@@ -295,5 +295,5 @@ impl RuntimeSetup<'_> {
 
 fn has_crio(root: &FsRoot) -> bool {
     let mut paths = CRIO_PATHS.into_iter().map(Path::new);
-    paths.any(|path| root.locate(path).exists())
+    paths.any(|path| root.rooted_path(path).exists())
 }

@@ -49,13 +49,13 @@ impl NodeFixture {
     }
 
     fn write(&self, path: &str, text: &str) {
-        let path = self.root.locate(Path::new(path));
+        let path = self.root.rooted_path(Path::new(path));
         fs::create_dir_all(path.parent().unwrap()).unwrap();
         fs::write(path, text).unwrap();
     }
 
     fn read(&self, path: &str) -> String {
-        fs::read_to_string(self.root.locate(Path::new(path))).unwrap()
+        fs::read_to_string(self.root.rooted_path(Path::new(path))).unwrap()
     }
 
     fn args(&self, runtime: RuntimeKind) -> NodeConfigureArgs {
@@ -185,7 +185,7 @@ fn foreign_or_edited_files_are_not_touched() {
         stage.run(RuntimeKind::Crio, CONFIG, &[]),
         "already exists with contents",
     );
-    fs::remove_file(stage.root.locate(Path::new(path))).unwrap();
+    fs::remove_file(stage.root.rooted_path(Path::new(path))).unwrap();
     stage.run(RuntimeKind::Crio, CONFIG, &[]).unwrap();
     let edited = format!("{}# mine\n", stage.read(path));
     stage.write(path, &edited);
@@ -195,8 +195,8 @@ fn foreign_or_edited_files_are_not_touched() {
         "already exists with contents",
     );
     assert_eq!(stage.read(path), edited);
-    fs::remove_file(stage.root.locate(Path::new(path))).unwrap();
-    std::os::unix::fs::symlink("elsewhere", stage.root.locate(Path::new(path))).unwrap();
+    fs::remove_file(stage.root.rooted_path(Path::new(path))).unwrap();
+    std::os::unix::fs::symlink("elsewhere", stage.root.rooted_path(Path::new(path))).unwrap();
     assert_refused(stage.run(RuntimeKind::Crio, CONFIG, &[]), "is a link");
 }
 
@@ -248,7 +248,7 @@ fn earlier_records_are_undone_to_the_byte() {
     assert!(
         !stage
             .root
-            .locate(Path::new("/etc/containerd/certs.d/docker.io"))
+            .rooted_path(Path::new("/etc/containerd/certs.d/docker.io"))
             .exists()
     );
 }
@@ -374,7 +374,7 @@ proptest! {
         let stage = NodeFixture::new();
         if let Some(there) = &there {
             stage.write(HOSTS, there);
-            let path = stage.root.locate(Path::new(HOSTS));
+            let path = stage.root.rooted_path(Path::new(HOSTS));
             fs::set_permissions(path, fs::Permissions::from_mode(mode))
                 .unwrap();
         }

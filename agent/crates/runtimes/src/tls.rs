@@ -68,7 +68,7 @@ impl RuntimeTls {
         let found = registry_directories(root, folders).map(|(host, _)| host);
         for host in found.chain(configured.iter().cloned()) {
             if let Ok(hosts) = HostsConfig::find(root, first, others, &registry_name(&host)) {
-                self.add_from_hosts_toml(&host, &hosts.folder, &hosts.document);
+                self.add_from_hosts_toml(&host, &hosts.own_folder, &hosts.document);
             }
         }
     }
@@ -128,11 +128,12 @@ impl RuntimeTls {
     ) -> Vec<ListedCa> {
         let agent_address = local_address(config.proxy.listen).to_string();
         let to_listed_ca = |(server, file): &(Server, PathBuf)| {
-            // `resolve_symlinks` follows symlinks as the host would, and `locate` gives the path at
-            // which this process finds the host's file.
-            let mut cas =
-                darter_config::read_ca_certificates(&root.locate(&root.resolve_symlinks(file)))
-                    .ok()?;
+            // `resolve_symlinks` follows symlinks as the host would, and `rooted_path` gives the
+            // path at which this process finds the host's file.
+            let mut cas = darter_config::read_ca_certificates(
+                &root.rooted_path(&root.resolve_symlinks(file)),
+            )
+            .ok()?;
             cas.retain(|ca| {
                 keys::generated_ca_common_name(ca).is_none()
                     && !agent_settings(config, server)

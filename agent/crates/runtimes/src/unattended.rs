@@ -100,10 +100,10 @@ async fn write_and_test(
     setup.is_in_pod = true;
     setup.query_runtime_version().await;
     // The plan is made as if the recorded changes of earlier runs had been undone, so that the plan
-    // has no files for a registry that the agent's configuration no longer names. `setup.root`
+    // has no files for a registry that the agent's configuration no longer names. `setup.host_fs`
     // becomes a view of the file system without those changes, and `root` remains the real one.
-    let root = setup.root.clone();
-    setup.root = setup.change_record.view_after_undo(&root);
+    let root = setup.host_fs.clone();
+    setup.host_fs = setup.change_record.view_after_undo(&root);
     let mut plan = plan(&setup)?;
     // A registry is *refused* if it cannot be configured to use the agent. The problems of those
     // registries are reported first.
@@ -136,7 +136,7 @@ async fn write_and_test(
     );
     let cas = plan
         .tls
-        .cas_to_import(&setup.root, args.runtime, &setup.config);
+        .cas_to_import(&setup.host_fs, args.runtime, &setup.config);
     let cas_file = setup.config.cache.dir.join(imported_cas::FILE_NAME);
     tls::import_cas(&cas_file, args.runtime, cas, &mut lines);
 
@@ -168,7 +168,7 @@ async fn write_and_test(
     problems.extend(company_proxy::find(&setup));
     lines.splice(..0, connection_test.summary);
     lines.extend(report_lines(
-        &setup.root,
+        &setup.host_fs,
         args.runtime,
         &file_outcomes,
         next_steps,

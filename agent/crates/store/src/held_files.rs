@@ -75,7 +75,7 @@ impl Store {
         else {
             return Ok(());
         };
-        let encoded_midstates = cache_files.midstate_slots();
+        let encoded_midstates = cache_files.encoded_midstates();
         self.write_external_journal(task, geometry, &proofs, &encoded_midstates, Some(location))?;
         {
             // Reads in progress finish with the cache's files, which they have open. Later reads

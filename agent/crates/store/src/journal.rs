@@ -138,7 +138,7 @@ pub(super) fn read_records(
 
 /// Returns the offset at which the last piece's slot ends. The midstates of the pieces may follow
 /// in the file (see the module `midstates`).
-pub(super) fn records_end(geometry: &Geometry) -> u64 {
+pub(super) fn proof_records_end(geometry: &Geometry) -> u64 {
     record_offset(PieceIndex(geometry.pieces()))
 }
 
@@ -250,7 +250,7 @@ mod tests {
             for piece in 0..pieces {
                 bytes.extend(encode_record(&task, &geometry, PieceIndex(piece), &proof(piece as u8)));
             }
-            prop_assert_eq!(bytes.len() as u64, records_end(&geometry));
+            prop_assert_eq!(bytes.len() as u64, proof_records_end(&geometry));
             let all_records: Vec<_> =
                 (0..pieces).map(|piece| (PieceIndex(piece), proof(piece as u8))).collect();
             prop_assert_eq!(read_records(&task, &geometry, &bytes), all_records.clone());

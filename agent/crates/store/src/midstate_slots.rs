@@ -88,11 +88,11 @@ impl BlobFiles {
     /// Returns the offset of a piece's record in the journal. The slots begin after the journal's
     /// other kind of records, which have the proofs of the pieces.
     fn slot_offset(&self, piece: PieceIndex) -> u64 {
-        journal::records_end(&self.geometry) + u64::from(piece.0) * RECORD_BYTES as u64
+        journal::proof_records_end(&self.geometry) + u64::from(piece.0) * RECORD_BYTES as u64
     }
 
     /// Returns all records, saved or unsaved, in the layout that they have in a journal. Blocking.
-    pub(super) fn midstate_slots(&self) -> Vec<u8> {
+    pub(super) fn encoded_midstates(&self) -> Vec<u8> {
         let mut slots = vec![0; self.geometry.pieces() as usize * RECORD_BYTES];
         let first_slot_offset = self.slot_offset(PieceIndex(0));
         let bytes_read = self.journal.read_at(&mut slots, first_slot_offset);
@@ -103,7 +103,7 @@ impl BlobFiles {
     /// Writes all records to the journal of `copy`, which is a new data file and journal for the
     /// same blob. Blocking.
     pub(super) fn copy_midstates_to(&self, copy: &Self) {
-        copy.write_slots(PieceIndex(0), &self.midstate_slots());
+        copy.write_slots(PieceIndex(0), &self.encoded_midstates());
     }
 
     /// Moves the records from memory to the journal. Blocking.

@@ -424,7 +424,7 @@ impl BlobFiles {
         // piece that is flushed meanwhile is not missed.
         let buffered = self.buffer.get().map(WriteBuffer::proofs);
         let mut proofs = buffered.unwrap_or_default();
-        let bytes = read_journal(&self.journal, journal::records_end(&self.geometry))?;
+        let bytes = read_journal(&self.journal, journal::proof_records_end(&self.geometry))?;
         proofs.extend(journal::read_records(&self.task, &self.geometry, &bytes));
         Ok(proofs.into_iter().collect())
     }
@@ -466,7 +466,7 @@ impl BlobFiles {
     /// Forgets the checks if they are too old, as closing and reopening the files would. Call it
     /// for files that stay open while no reader uses them, as `writeback` keeps those of an
     /// offloaded blob.
-    pub(super) fn expire_old_verifications(&self) {
+    pub(super) fn expire_old_checks(&self) {
         lock(&self.checked).expire();
     }
 

@@ -379,7 +379,7 @@ impl Store {
             if !may_offload() || proofs.len() != geometry.pieces() as usize {
                 return Err(StoreError::Gone);
             }
-            let encoded_midstates = cache_files.midstate_slots();
+            let encoded_midstates = cache_files.encoded_midstates();
             let held_file_location = None;
             self.write_external_journal(
                 task,

@@ -166,7 +166,7 @@ impl WritebackJob {
             // `checks`). Checks normally expire only when the files are closed and reopened. This
             // job keeps the runtime's file open for a long time, so it has to expire them itself.
             if self.offloaded_at.is_some() {
-                self.files.expire_old_verifications();
+                self.files.expire_old_checks();
             }
             let is_in_runtime = self.is_in_runtime().await;
             let step = self.next_step(is_in_runtime);

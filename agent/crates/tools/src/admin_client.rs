@@ -11,7 +11,7 @@ use anyhow::{Context as _, anyhow, bail};
 use bytes::Bytes;
 use darter_common::http::send;
 use darter_common::readable::sanitized;
-use darter_common::terminal::print_error;
+use darter_common::terminal::print_to_stderr;
 use darter_config::host;
 use http::header::{AUTHORIZATION, CONTENT_TYPE, HOST, HeaderValue, WWW_AUTHENTICATE};
 use http::{Method, Request, Response, StatusCode};
@@ -141,7 +141,7 @@ impl AdminArgs {
         if token.is_some() && !is_on_this_host() {
             static WARNED: Once = Once::new();
             WARNED.call_once(|| {
-                print_error(&format!(
+                print_to_stderr(&format!(
                     "sending the admin token to {} unencrypted",
                     self.admin.ip()
                 ))

@@ -257,7 +257,7 @@ pub fn run(args: &GetArgs) -> LocalBoxFuture<'_, ExitCode> {
             Err(error) => return terminal::fail(&error),
         };
         for line in tls_option_warnings(options) {
-            terminal::print_error(line);
+            terminal::print_to_stderr(line);
         }
         // A model comes from the hub that the agent uses, unless the user has named another.
         let source = match source.with_agent_hub_as_default(&options.agent).await {
@@ -319,7 +319,7 @@ async fn run_single(
         )),
         Ok(Err(error)) => terminal::fail(&with_resume_hint(&error_chain(&error), &meter)),
         Err(Interruption::StopSignal) => {
-            terminal::print_error(&with_resume_hint(
+            terminal::print_to_stderr(&with_resume_hint(
                 &Interruption::StopSignal.to_string(),
                 &meter,
             ));

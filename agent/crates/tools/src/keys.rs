@@ -18,7 +18,7 @@ use anyhow::{Context as _, anyhow, bail};
 use aws_lc_rs::rand::{SecureRandom, SystemRandom};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use darter_common::terminal::print_error;
+use darter_common::terminal::print_to_stderr;
 use darter_config::{HostPattern, host};
 use rcgen::{
     BasicConstraints, CertificateParams, CidrSubnet, DistinguishedName, DnType, GeneralSubtree,
@@ -113,7 +113,7 @@ pub fn gen_ca(args: &GenCaArgs) -> anyhow::Result<()> {
         let overwrite = true;
         atomic_file::persist(stage_cert(&name, &key_pair)?, &cert_path, overwrite)
             .with_context(write_error)?;
-        print_error(&format!(
+        print_to_stderr(&format!(
             "replaced the certificate and kept the key, so copies of the earlier certificate stay \
              valid for their hosts and dates. Run `darter node configure` to update the copy that \
              docker trusts. For a new key, delete {} first",

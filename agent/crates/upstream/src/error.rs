@@ -178,7 +178,7 @@ impl UpstreamError {
                 ))
             )
         };
-        self.error_class().is_outage()
+        self.error_class().is_outage_or_rate_limit()
             || matches!(
                 self,
                 Self::Dial(DialError::Tls { source, .. }) if is_certificate_invalid(source)

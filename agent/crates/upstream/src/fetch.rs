@@ -119,7 +119,7 @@ impl Upstream {
         let slot = self.acquire_slot(request).await?;
         let extra_headers = None;
         let followed = self
-            .request_blob(&Method::GET, request, extra_headers)
+            .request_following_redirects(&Method::GET, request, extra_headers)
             .await?;
         let response = followed.require_success(request).await?;
         let headers = response.headers();

@@ -85,9 +85,9 @@ impl FollowedResponse {
 type FollowResult = Result<FollowedResponse, UpstreamError>;
 
 impl Upstream {
-    /// Requests a range like [`Self::request_blob`], and retries once if the redirect target
-    /// refuses with a 4xx other than 429. A signed URL may have expired, and the upstream then
-    /// issues a fresh one.
+    /// Requests a range like [`Self::request_following_redirects`], and retries once if the
+    /// redirect target refuses with a 4xx other than 429. A signed URL may have expired, and the
+    /// upstream then issues a fresh one.
     pub async fn get_range(&self, request: &UpstreamRequest, range: &Range<u64>) -> FollowResult {
         self.get_ranges(request, std::slice::from_ref(range)).await
     }
@@ -264,7 +264,7 @@ impl Upstream {
     /// # Errors
     /// If there is no response, or a redirect cannot be followed. An error status is returned as a
     /// response.
-    pub async fn request_blob(
+    pub async fn request_following_redirects(
         &self,
         method: &Method,
         request: &UpstreamRequest,
@@ -288,8 +288,8 @@ impl Upstream {
     }
 
     /// Requests any file with exactly these headers. Redirects are handled as in
-    /// [`Self::request_blob`], but may lead from HTTPS to plain HTTP only at a host that is
-    /// configured for it.
+    /// [`Self::request_following_redirects`], but may lead from HTTPS to plain HTTP only at a host
+    /// that is configured for it.
     pub async fn request_url(
         &self,
         method: &Method,
@@ -399,7 +399,9 @@ impl Upstream {
                 Ok(response) => (response.status(), error_class_of(response)),
                 Err(error) => (error.status(), Some(error.error_class())),
             };
-            if hop.has_left_manifest_api && error_class.is_some_and(ErrorClass::is_outage) {
+            if hop.has_left_manifest_api
+                && error_class.is_some_and(ErrorClass::is_outage_or_rate_limit)
+            {
                 return Err(UpstreamError::InvalidResponse(
                     "it redirected to a host that is down",
                 ));

@@ -72,7 +72,9 @@ pub(crate) async fn authorization_from_response(
         return Ok(None);
     }
     // The token service is down, or asks for a pause.
-    if let Some(error_class) = error_class_of(&response).filter(|class| class.is_outage()) {
+    if let Some(error_class) =
+        error_class_of(&response).filter(|class| class.is_outage_or_rate_limit())
+    {
         let Some(retry_after) = error_class.pause() else {
             return Err(UpstreamError::ServerErrorStatus(status));
         };

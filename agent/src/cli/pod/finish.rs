@@ -8,7 +8,7 @@
 
 use std::time::Duration;
 
-use darter_common::terminal::{print, print_error};
+use darter_common::terminal::{print, print_to_stderr};
 use darter_discovery::kubernetes::{self, ApiError, Pod, PodState};
 use tokio::time::{Instant, sleep};
 
@@ -47,7 +47,7 @@ pub(super) async fn run(name: &str) {
     let report = report(pods);
     _ = print(&report);
     if let Err(error) = kubernetes::create_warning_event(name, EVENT_REASON, &report).await {
-        print_error(&format!("cannot create an event: {error}"));
+        print_to_stderr(&format!("cannot create an event: {error}"));
     }
 }
 

@@ -4,7 +4,7 @@ use std::fs;
 use std::path::Path;
 
 use darter_common::readable::abbreviated_list;
-use darter_common::terminal::print_error;
+use darter_common::terminal::print_to_stderr;
 use darter_config::Problems;
 
 /// The kubelet's default path for the message.
@@ -15,7 +15,7 @@ pub(crate) fn write_message(message: &str) {
     if Path::new(FILE).exists()
         && let Err(error) = fs::write(FILE, message)
     {
-        print_error(&format!("{FILE}: {error}"));
+        print_to_stderr(&format!("{FILE}: {error}"));
     }
 }
 

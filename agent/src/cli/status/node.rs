@@ -16,7 +16,7 @@ use crate::admin::{
     MissView, NOT_CONNECTED_MESSAGE_START, OutagesView, UNSHARED_DOWNLOADS_MESSAGE_START,
 };
 use crate::cli::query::{fetch_misses, fetch_outages, parse_or_default};
-use crate::cli::words::{count_with_noun, format_duration_ms, short_name};
+use crate::cli::words::{count_with_noun, format_duration_ms, name_with_short_digest};
 
 /// The health checks that are hidden while they pass, because they rarely say anything of interest
 /// then. `--verbose` always shows them.
@@ -247,7 +247,7 @@ fn parse_checks(health: &str) -> Vec<HealthCheck<'_>> {
 fn pull_line(pull: &PullSummary) -> String {
     let mut line = format!(
         "{}, {} in {}: {}",
-        short_name(&pull.name),
+        name_with_short_digest(&pull.name),
         ByteSize(pull.bytes),
         format_duration_ms(pull.duration_ms),
         pull.describe_details()
@@ -261,7 +261,7 @@ fn pull_line(pull: &PullSummary) -> String {
 /// Describes one `MissView`, which sums up the misses of one host and reason. The line names the
 /// image or file of the latest of them.
 fn miss_line(miss: &MissView) -> String {
-    let mut subject = short_name(miss.names.back().unwrap_or(&miss.host));
+    let mut subject = name_with_short_digest(miss.names.back().unwrap_or(&miss.host));
     if miss.names.len() > 1 {
         subject += &format!(" and others of {}", miss.host);
     }

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
 
-use darter_common::terminal::print_error;
+use darter_common::terminal::print_to_stderr;
 use tokio::time::Instant;
 
 use crate::rollout::problems::PodProblem;
@@ -39,7 +39,7 @@ impl PodProblems {
             None => rollout::all_agent_pods().await,
         };
         let pods = pods.unwrap_or_else(|error| {
-            print_error(&format!("the agents' pods were not checked: {error}"));
+            print_to_stderr(&format!("the agents' pods were not checked: {error}"));
             Vec::new()
         });
         self.by_node = problems::by_node(&pods, SystemTime::now());

@@ -14,7 +14,7 @@ use darter_common::readable::{ByteSize, abbreviated_list, sanitized};
 use super::rollout::{self, NodePull};
 use crate::admin::pull_summary::{PullSummary, describe_byte_sources};
 use crate::admin::why::{Miss, NodeActivity, WhyQuery, WhyView};
-use crate::cli::words::{count_with_noun, format_duration_ms, short_name};
+use crate::cli::words::{count_with_noun, format_duration_ms, name_with_short_digest};
 
 /// The most statements about failures and bypasses. Their texts may differ from node to node, so
 /// there could otherwise be one for each node.
@@ -219,8 +219,10 @@ impl<'a> WhyReport<'a> {
             _ if !self.query.is_image_or_file_name() => self.title.clone(),
             // The incident's own name is used, because `self.title` names the pulls, which may be
             // of another tag.
-            Some(name) if occurrences.names.len() == 1 && !name.is_empty() => short_name(name),
-            _ => short_name(self.queried_name),
+            Some(name) if occurrences.names.len() == 1 && !name.is_empty() => {
+                name_with_short_digest(name)
+            }
+            _ => name_with_short_digest(self.queried_name),
         };
         let nodes = abbreviated_list(&occurrences.nodes);
         let requests = count_with_noun(occurrences.requests, "request");
@@ -390,7 +392,7 @@ impl<'a> WhyReport<'a> {
 fn title(queried_name: &str, query: &WhyQuery<'_>, pulls: &[NodePull<'_>]) -> String {
     // A digest stands for one layer, and not for the image that the pull is named after.
     let recorded = sole_name(pulls).filter(|_| !query.is_digest());
-    short_name(recorded.unwrap_or(queried_name))
+    name_with_short_digest(recorded.unwrap_or(queried_name))
 }
 
 /// Returns the name of the pulls, if there are any and all have the same.

@@ -17,7 +17,7 @@ use super::answer::WhyReport;
 use crate::admin::OutagesView;
 use crate::admin::pull_summary::{PullSummary, percent};
 use crate::admin::why::{WhyQuery, WhyView};
-use crate::cli::words::{format_duration_ms, short_name, table};
+use crate::cli::words::{format_duration_ms, name_with_short_digest, table};
 
 /// The most pulls that the table shows without `--verbose`.
 const ROWS_MAX: usize = 10;
@@ -40,7 +40,7 @@ pub(super) fn pull_table(report: &WhyReport<'_>, is_verbose: bool) -> String {
     let row = |(node, pull): &(&str, &PullSummary)| {
         let mut node_cell = (*node).to_owned();
         if report.has_several_names {
-            node_cell += &format!(" {}", short_name(&pull.name));
+            node_cell += &format!(" {}", name_with_short_digest(&pull.name));
         }
         let end_time_cell = if pull.is_running {
             "still running"

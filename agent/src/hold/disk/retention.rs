@@ -285,7 +285,7 @@ impl FolderDisk {
         self.current_directory(name).is_none()
             && self
                 .read_record(name)
-                .is_some_and(|record| record.files_outside_cache().next().is_some())
+                .is_some_and(|record| record.files_and_documents_outside_cache().next().is_some())
     }
 
     /// Returns the directory of an entry's current revision.

@@ -61,7 +61,7 @@ fn measure(members: usize, minutes: u32) -> Vec<Minute> {
                 if quarters <= QUARTERS_ALL {
                     announcer.announce((task, geometry, quarters), published, &mut rng, now);
                 } else {
-                    announcer.withdraw(task, published, now);
+                    announcer.announce_removal(task, published, now);
                 }
             }
         }

@@ -80,7 +80,7 @@ pub(super) enum ResponseState {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ResponseExtent {
     /// The response ends with the run.
-    Exact,
+    EndsWithRun,
     /// The run has been shortened, because a new home's lease covers only the run's first pieces.
     /// The response is longer, and must be stopped at the run's new end.
     BeyondRun,

@@ -79,7 +79,7 @@ impl Downloader {
     ) {
         self.measure_run(run, now);
         self.upstream_runs.sample.bytes += u64::from(self.geometry.piece_length(piece));
-        if self.neighbours.is_empty() && self.upstream_runs.is_below_concurrent_runs_limit(now) {
+        if self.neighbours.is_empty() && self.upstream_runs.pull_allows_another_run(now) {
             self.link.schedule_pull_piece(now);
         }
     }
@@ -164,10 +164,10 @@ impl Downloader {
             let owes_no_report = !run.has_unreported_pieces
                 || run.lease.is_none_or(|(grantor, _)| Some(grantor) != home);
             // After a change of home, the new home may have leased only the run's first pieces. The
-            // response is then longer than the run, and is stopped here. It then counts as `Exact`,
-            // so that it is stopped only once.
+            // response is then longer than the run, and is stopped here. It then counts as
+            // `EndsWithRun`, so that it is stopped only once.
             if finished && run.extent == ResponseExtent::BeyondRun {
-                run.extent = ResponseExtent::Exact;
+                run.extent = ResponseExtent::EndsWithRun;
                 actions.push_back(Action::StopRun { run: *id });
             }
             !(finished && owes_no_report)

@@ -115,7 +115,7 @@ impl Downloader {
             // get no byte. So the gap is filled even at the node's limit on runs.
             Some(covered) => tail_end - covered.0 - 1,
             // Any other tail run must stay within both this pull's limit on runs and the node's.
-            None if !self.upstream_runs.is_below_concurrent_runs_limit(now)
+            None if !self.upstream_runs.pull_allows_another_run(now)
                 || !self.node_allows_another_run() =>
             {
                 return None;
@@ -153,7 +153,7 @@ impl Downloader {
         let bytes = u64::from(run.pieces.count) * u64::from(self.geometry.piece_size().bytes());
         bytes >= LONG_RUN_BYTES_MIN
             && run.lease.is_some()
-            && run.extent == ResponseExtent::Exact
+            && run.extent == ResponseExtent::EndsWithRun
             && run.first_piece_at.is_some()
     }
 }

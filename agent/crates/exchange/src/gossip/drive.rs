@@ -281,7 +281,7 @@ impl GossipLoop {
             }
             GossipCommand::Withdraw(task) => {
                 self.announcer
-                    .withdraw(task, self.announced_quarters(&task), now);
+                    .announce_removal(task, self.announced_quarters(&task), now);
             }
             GossipCommand::SetZone(zone) => self.membership.set_zone(zone, now),
             GossipCommand::Leave => {

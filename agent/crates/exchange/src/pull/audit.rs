@@ -105,7 +105,7 @@ async fn run_audit(pulls: &Pulls, task: TaskId) {
             // last bytes the agent withholds until the digest has matched.
             let resume_offset_max = Some(wrong_bytes::resume_offset_max(
                 excerpt.geometry(),
-                pulls.sizes(),
+                pulls.size_thresholds(),
             ));
             // A complete blob has matched its digest, so only the excerpt can be wrong.
             let suspects = if is_complete {

@@ -56,7 +56,7 @@ pub(super) fn record_parts_or_excerpt(pulls: &Arc<Pulls>, task: TaskId, length: 
     }
     let split_tasks = pulls.reads.split_tasks();
     // `sizes` returns the settings that say how tasks are split, such as the length of a part.
-    let is_new_entry = split_tasks.insert(task, length, pulls.sizes());
+    let is_new_entry = split_tasks.insert(task, length, pulls.size_thresholds());
     if !is_new_entry {
         return;
     }
@@ -132,14 +132,15 @@ impl Pulls {
     /// Returns the geometry and the stored pieces of each cached part of a task with this `length`.
     #[must_use]
     pub fn peek_parts(&self, task: TaskId, length: u64) -> Vec<(Geometry, Bitmap)> {
-        let parts = parts_of(task, length, self.sizes()).take(SEARCHED_PARTS_MAX as usize);
+        let parts =
+            parts_of(task, length, self.size_thresholds()).take(SEARCHED_PARTS_MAX as usize);
         parts
             .filter_map(|(part, _)| self.context.store.peek(&part))
             .collect()
     }
 
     fn stored_parts(&self, task: TaskId) -> Vec<TaskId> {
-        let sizes = self.sizes();
+        let sizes = self.size_thresholds();
         let length = self.reads.split_tasks().length(&task).unwrap_or(u64::MAX);
         // The search needs a limit, because the length may be unknown, and an upstream can claim
         // any length.

@@ -91,7 +91,10 @@ pub(super) fn short_and_full_name(request: &UpstreamRequest) -> [String; 2] {
             let (_registry, short) = name.split_once('/').unwrap_or_default();
             [short.to_owned(), name]
         }
-        _ => [file_name(request), file_name(request)],
+        _ => [
+            redacted_host_and_path(request),
+            redacted_host_and_path(request),
+        ],
     }
 }
 
@@ -105,7 +108,7 @@ pub(super) fn authority(request: &UpstreamRequest) -> &str {
 
 /// Returns the host and path of the request's URL, without secrets. For a file, that is its
 /// readable name.
-pub(super) fn file_name(request: &UpstreamRequest) -> String {
+pub(super) fn redacted_host_and_path(request: &UpstreamRequest) -> String {
     let host = request.url.host().unwrap_or_default();
     redact(format_args!("{host}{}", request.url.path()))
 }
@@ -185,9 +188,9 @@ impl PullClients {
     fn index_to_replace(&self, new: &PullClient) -> usize {
         let newest_first = || self.queue.iter().enumerate().skip(1).rev();
         let count_with_same_url = |queued: &QueuedClient| {
-            let host_and_path = file_name(&queued.client.request);
+            let host_and_path = redacted_host_and_path(&queued.client.request);
             let all = self.queue.iter().map(|queued| &queued.client).chain([new]);
-            all.filter(|client| file_name(&client.request) == host_and_path)
+            all.filter(|client| redacted_host_and_path(&client.request) == host_and_path)
                 .count()
         };
         let replaced = newest_first()

@@ -134,7 +134,7 @@ impl PlannedRange {
 
     /// Tells the modules `by_digest` and `prefetch` that the range is about to be read in the
     /// current form.
-    pub(super) fn notify_digest_list_and_prefetch(&self) {
+    pub(super) fn record_read_in_current_form(&self) {
         let RequestedBlob { pulls, request } = &self.blob;
         // Operators find and remove tasks by digest. The IDs of parts and excerpts do not show the
         // digest, so the module `by_digest` lists the blobs that are read in those forms.
@@ -155,7 +155,7 @@ impl PlannedRange {
         let RequestedBlob { pulls, request } = &self.blob;
         self.resume_offset_max = match pulls.context.store.peek(&request.task) {
             Some((geometry, _)) if self.form == Form::Whole => {
-                wrong_bytes::resume_offset_max(&geometry, pulls.sizes())
+                wrong_bytes::resume_offset_max(&geometry, pulls.size_thresholds())
             }
             _ => u64::MAX,
         };
@@ -178,7 +178,7 @@ impl RequestedBlob {
     }
 
     pub(super) fn sizes(&self) -> &Sizes {
-        self.pulls.sizes()
+        self.pulls.size_thresholds()
     }
 
     /// Returns the request for a range in the given form. For `Form::Parts`, the request still has

@@ -31,7 +31,7 @@ impl Pulls {
             return Some(vec![task]);
         }
         let mut parts = Vec::new();
-        for (part, _) in parts_of(task, length, self.sizes()) {
+        for (part, _) in parts_of(task, length, self.size_thresholds()) {
             self.find_complete(&part)?;
             parts.push(part);
         }
@@ -42,7 +42,7 @@ impl Pulls {
     #[must_use]
     pub fn is_served_from_file(&self, task: TaskId, length: u64) -> bool {
         // `sizes` has the length above which a file is split into parts, and the length of a part.
-        let tasks = whole_or_part_tasks(task, length, self.sizes());
+        let tasks = whole_or_part_tasks(task, length, self.size_thresholds());
         tasks
             .iter()
             .all(|(task, _)| self.context.store.is_in_held_file(task))
@@ -60,7 +60,7 @@ impl Pulls {
         previously_written_bytes: u64,
         written_bytes: u64,
     ) -> Result<(), StoreError> {
-        let part_bytes = self.sizes().part_bytes;
+        let part_bytes = self.size_thresholds().part_bytes;
         // Most calls complete neither a part nor the file.
         if written_bytes < file.length
             && previously_written_bytes / part_bytes == written_bytes / part_bytes
@@ -112,7 +112,7 @@ impl Pulls {
     /// renamed. It blocks on the disk.
     pub fn stop_serving_from_file(&self, task: TaskId, length: u64) {
         let store = &self.context.store;
-        let tasks = whole_or_part_tasks(task, length, self.sizes());
+        let tasks = whole_or_part_tasks(task, length, self.size_thresholds());
         for (task, _) in tasks {
             if store.is_in_held_file(&task) {
                 // This discards the task, and reports the removal so that peers learn of it.
@@ -125,10 +125,10 @@ impl Pulls {
     fn locations(&self, file: HeldDownload<'_>) -> Vec<(TaskId, u64, FileLocation)> {
         let location = |(index, (task, length)): (usize, (TaskId, u64))| {
             let path = file.path.to_owned();
-            let offset = index as u64 * self.sizes().part_bytes;
+            let offset = index as u64 * self.size_thresholds().part_bytes;
             (task, length, FileLocation { path, offset })
         };
-        let tasks = whole_or_part_tasks(file.task, file.length, self.sizes());
+        let tasks = whole_or_part_tasks(file.task, file.length, self.size_thresholds());
         tasks.into_iter().enumerate().map(location).collect()
     }
 }

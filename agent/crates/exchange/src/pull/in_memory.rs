@@ -39,7 +39,7 @@ impl Pulls {
         let geometry = self.known_or_new_geometry(&task, bytes.len() as u64)?;
         let blob = self.create_blob(task, geometry).await?;
         if self
-            .store_pieces_until_complete(&blob, geometry.pieces(), bytes)
+            .store_pieces_and_await_completion(&blob, geometry.pieces(), bytes)
             .await?
         {
             self.register_with_current_home(task).await;
@@ -50,7 +50,7 @@ impl Pulls {
     /// Signs and stores `bytes` as the first `piece_count` pieces of a blob. Then waits until the
     /// blob is complete or has failed, and returns whether it is complete. Any further pieces of
     /// the blob must come from elsewhere.
-    pub(super) async fn store_pieces_until_complete(
+    pub(super) async fn store_pieces_and_await_completion(
         &self,
         blob: &Arc<Blob>,
         piece_count: u32,

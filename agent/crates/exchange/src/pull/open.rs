@@ -70,14 +70,15 @@ pub(super) async fn find_or_pull(
     }
     // For a long tail of the blob (`bytes=N-`), the whole blob is pulled, because only the whole
     // blob can be checked against its digest.
-    let needed_range =
-        if RangeRead::new(&request, range.clone()).is_long_open_ended_with_digest(pulls.sizes()) {
-            // The log target is for tests, which check that a size threshold was reached.
-            tracing::debug!(target: LIMIT_REACHED_LOG_TARGET, %task, "reading a long tail");
-            0..length
-        } else {
-            range.clone()
-        };
+    let needed_range = if RangeRead::new(&request, range.clone())
+        .is_long_open_ended_with_digest(pulls.size_thresholds())
+    {
+        // The log target is for tests, which check that a size threshold was reached.
+        tracing::debug!(target: LIMIT_REACHED_LOG_TARGET, %task, "reading a long tail");
+        0..length
+    } else {
+        range.clone()
+    };
     let needed_ranges = [needed_range];
     for _ in 0..JOIN_ATTEMPTS {
         if let Some(blob) = pulls.find_complete(&task) {
@@ -101,7 +102,7 @@ pub(super) async fn find_or_pull(
             joined => joined?,
         };
         let download = handle.download.clone();
-        let mut reader = PullReader::pulled(handle, range, &needed_ranges);
+        let mut reader = PullReader::of_running_pull(handle, range, &needed_ranges);
         // The proxy has a deadline for sending the response's headers. By default, a reader's first
         // read *fails early*, just before that deadline, if no peer offers its piece and the
         // upstream keeps failing. The client can then still get the upstream's error status.
@@ -171,5 +172,5 @@ pub(super) async fn find_or_pull_from_peers(
         pulls_max: PULLS_MAX,
     };
     let handle = running::join_or_start(pulls, demand).await?;
-    Ok(PullReader::pulled(handle, range, &needed_ranges).into_stream(None))
+    Ok(PullReader::of_running_pull(handle, range, &needed_ranges).into_stream(None))
 }

@@ -92,7 +92,7 @@ impl PullReader {
 
     /// Reads `range` of a blob that is being pulled. The pull fetches the pieces of `needed_ranges`
     /// on behalf of this reader.
-    pub(super) fn pulled(
+    pub(super) fn of_running_pull(
         handle: Arc<PullHandle>,
         range: Range<u64>,
         needed_ranges: &[Range<u64>],

@@ -113,7 +113,7 @@ impl Pulls {
 
     /// Returns the size thresholds, such as the length above which a file is shared in parts.
     #[must_use]
-    pub fn sizes(&self) -> &Sizes {
+    pub fn size_thresholds(&self) -> &Sizes {
         &self.context.sizes
     }
 

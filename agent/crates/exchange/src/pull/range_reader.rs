@@ -232,7 +232,7 @@ impl RangeReader {
             // cache, and a resumed download, whose digest can be checked only on the stored blob.
             if let Some(request) = self.request_if_responsible()
                 && RangeRead::new(request, request.range.clone())
-                    .needs_stored_copy(self.pulls.sizes())
+                    .needs_stored_copy(self.pulls.size_thresholds())
             {
                 self.pulls.context.store.forbid_stream_only(&request.task);
             }
@@ -250,7 +250,7 @@ impl RangeReader {
         let pulls = self.pulls.clone();
         let task = self.read.task();
         if let Consumer::Client(range) = &self.consumer {
-            range.notify_digest_list_and_prefetch();
+            range.record_read_in_current_form();
         }
         self.opened_at = Instant::now();
         self.supplier = Supplier::Cache;

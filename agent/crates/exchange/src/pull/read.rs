@@ -189,7 +189,8 @@ async fn fetch_ahead(
     };
     let handle = running::join_or_start(pulls, demand).await.ok()?;
     // This reader reads nothing, but while it exists, the pull fetches the `missing` ranges.
-    let mut idle_reader = PullReader::pulled(handle.clone(), first_request.range, &missing);
+    let mut idle_reader =
+        PullReader::of_running_pull(handle.clone(), first_request.range, &missing);
     idle_reader.request_pieces();
     Some((idle_reader, handle.blob.keep_files_open().await))
 }

@@ -70,13 +70,13 @@ pub(super) async fn open(
     // Only the read of a whole blob needs a second read. `is_whole` is false for a part of a large
     // file, whose bytes are checked later against the digest of the whole file.
     if is_verified || !read.is_whole() {
-        return open_at_supplier(read.continued(rest)).await;
+        return open_at_supplier(read.resumed_with_range(rest)).await;
     }
     // Two reads run side by side, so that the client keeps getting bytes during the check.
-    let whole_blob = open_at_supplier(read.clone().continued(0..rest.end)).await?;
+    let whole_blob = open_at_supplier(read.clone().resumed_with_range(0..rest.end)).await?;
     let second_read = skip_delivered(whole_blob, delivered);
     let rest_length = rest.end - rest.start;
-    let bytes = match open_at_supplier(read.continued(rest)).await {
+    let bytes = match open_at_supplier(read.resumed_with_range(rest)).await {
         // The supplier serves no ranges, so the client gets the rest from the second read.
         Err(PullError::UpstreamIgnoresRanges) => return Ok(second_read),
         opened => compare_at_end(opened?, second_read),
@@ -84,7 +84,7 @@ pub(super) async fn open(
     Ok(withhold_end(
         bytes,
         Some(rest_length),
-        pulls.sizes().withheld_bytes,
+        pulls.size_thresholds().withheld_bytes,
     ))
 }
 

@@ -18,7 +18,7 @@ use tokio::sync::mpsc;
 use tokio::time::timeout;
 
 use super::arriving::PieceArrival;
-use super::clients::file_name;
+use super::clients::redacted_host_and_path;
 use super::piece_ranges::bytes_of;
 use super::pulls::{PullContext, Pulls};
 use super::running::PullHandle;
@@ -289,7 +289,7 @@ pub(super) fn log_failure(
     error: &UpstreamError,
     should_warn: bool,
 ) {
-    let url = file_name(request);
+    let url = redacted_host_and_path(request);
     // An upstream that serves no ranges can still send the blob in one response, so that error
     // deserves no warning.
     if should_warn && !matches!(error, UpstreamError::RangeNotServed) {

@@ -322,7 +322,10 @@ fn bytes_that_must_fit(pulls: &Pulls, demand: &Demand<'_>, geometry: Geometry) -
     // A large blob that cannot fit into the cache should be read in parts, even if this client
     // wants little of it. The caller switches to parts when the bytes do not fit, so the whole
     // length must fit here.
-    if missing_bytes > 0 && pulls.sizes().is_longer_than_two_parts(*length) && !is_excerpt(task) {
+    if missing_bytes > 0
+        && pulls.size_thresholds().is_longer_than_two_parts(*length)
+        && !is_excerpt(task)
+    {
         *length
     } else {
         missing_bytes

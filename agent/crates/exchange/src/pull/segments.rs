@@ -144,7 +144,7 @@ impl SegmentedFile {
         }
         let length = *result.as_ref().unwrap_or(&0);
         let outcome = result.map(|_| ());
-        let name = clients::file_name(&self.upstream_request);
+        let name = clients::redacted_host_and_path(&self.upstream_request);
         let stats = &self.download.stats;
         // The summary takes a short and a full name. A file has only one name, which serves as
         // both.
@@ -173,7 +173,7 @@ impl SegmentedFile {
         while is_stored(offset) {
             store.discard_and_notify_subscribers(&self.segment_id(offset));
             // The padding byte does not count towards the offsets.
-            offset += full_segment_length(offset, self.pulls.sizes()) - 1;
+            offset += full_segment_length(offset, self.pulls.size_thresholds()) - 1;
         }
     }
 
@@ -241,7 +241,7 @@ impl SegmentDelivery {
                     return Ok(None);
                 };
                 let length = this.wait_for_segment_length(offset).await?;
-                let full_length = full_segment_length(offset, this.file.pulls.sizes());
+                let full_length = full_segment_length(offset, this.file.pulls.size_thresholds());
                 if length > full_length {
                     return Err(PullError::unsuited("members split the file differently"));
                 }

@@ -83,7 +83,7 @@ impl TaskRead {
 
     /// Changes this read so that it continues a response that has begun, with the bytes in `range`.
     /// A file of unknown length can only be read from its start, so its read is returned unchanged.
-    pub(super) fn continued(mut self, range: Range<u64>) -> Self {
+    pub(super) fn resumed_with_range(mut self, range: Range<u64>) -> Self {
         match &mut self {
             Self::Blob(request) => {
                 request.range = range;

@@ -97,7 +97,7 @@ impl FactTable {
     ) -> bool {
         if text_bytes(scope, &subject, &fact) > TEXT_BYTES_MAX {
             // The new value is too long to store, but the earlier one must not stay in force.
-            fact = Fact::withdrawn(fact.changed_at());
+            fact = Fact::withdrawn(fact.confirmed_or_withdrawn_at());
         }
         let before = self.get(scope, &subject).cloned();
         let mut merged = before.clone().unwrap_or_default();
@@ -170,7 +170,7 @@ impl FactTable {
                 None if may_record_refusal => REFUSAL_TTL,
                 None => DEFAULT_REPOSITORY_GRANT_TTL,
             };
-            now.since(fact.changed_at()) < lifetime
+            now.since(fact.confirmed_or_withdrawn_at()) < lifetime
         });
         self.bytes < bytes_before
     }
@@ -236,7 +236,7 @@ impl FactTable {
                     is_needed_for_image,
                     largest_first,
                     is_contentless,
-                    fact.changed_at(),
+                    fact.confirmed_or_withdrawn_at(),
                 );
                 ranked.push((
                     (is_in_use(scope, subject), rank),
@@ -250,7 +250,10 @@ impl FactTable {
             if self.bytes <= self.sizes.facts_bytes_max / 8 * 7 {
                 return;
             }
-            let changed_at = |subject: &Subject| self.get(&scope, subject).map(Fact::changed_at);
+            let changed_at = |subject: &Subject| {
+                self.get(&scope, subject)
+                    .map(Fact::confirmed_or_withdrawn_at)
+            };
             // A tag has two facts: one for clients that accept an index, and one for the other
             // clients (see `crate::tag`). If the newer fact is evicted, the older one goes too.
             // Otherwise the tag would resolve to the older fact's outdated digest again.
@@ -357,7 +360,7 @@ impl FactTable {
                 }
                 _ => 3,
             };
-            (group, fact.changed_at())
+            (group, fact.confirmed_or_withdrawn_at())
         };
         if let Some(evicted) = counted
             .min_by_key(eviction_order)
@@ -458,7 +461,7 @@ mod tests {
     }
 
     fn put(table: &mut FactTable, repository: &str, subject: Subject, fact: Fact) {
-        let now = fact.changed_at();
+        let now = fact.confirmed_or_withdrawn_at();
         table.merge(&scope(repository), subject, fact, now);
     }
 

@@ -70,7 +70,7 @@ pub(super) enum JobError {
 }
 
 /// A connection to containerd, with the settings for unpacking.
-pub(super) struct UnpackJob {
+pub(super) struct UnpackJobRunner {
     pub(super) runtime: RuntimeClient,
     pub(super) disks: RuntimeDisks,
     /// The agent's own pulls, through which it reads the layers.
@@ -80,7 +80,7 @@ pub(super) struct UnpackJob {
     pub(super) ttl: Duration,
 }
 
-impl UnpackJob {
+impl UnpackJobRunner {
     /// Unpacks the missing layers, unless the disk gets too full. `steps` has one entry for each
     /// layer of the image, lowest first. An unfinished image gets no image lease, so containerd
     /// collects its snapshots once the work leases are deleted.

@@ -196,7 +196,7 @@ impl Rollouts {
     /// Queues an image that a member has announced. Returns `false` if this node has seen the image
     /// recently, or does not unpack the images of its repository.
     pub(crate) fn enqueue_if_new(&self, plan: &UnpackPlan) -> bool {
-        let is_new = self.is_enabled_for(plan) && self.record_if_unseen(plan);
+        let is_new = self.is_unpack_enabled_for(plan) && self.record_if_unseen(plan);
         if is_new && self.queue_sender.try_send(plan.clone()).is_err() {
             let reason = format!("{QUEUED_MAX} images are waiting already");
             log_skipped(&plan.name, &reason);
@@ -205,7 +205,7 @@ impl Rollouts {
     }
 
     /// Returns whether the configuration sets `unpack` for the plan's repository.
-    pub(crate) fn is_enabled_for(&self, plan: &UnpackPlan) -> bool {
+    pub(crate) fn is_unpack_enabled_for(&self, plan: &UnpackPlan) -> bool {
         self.repositories
             .policy(plan.name.qualified_repository())
             .unpack

@@ -155,7 +155,11 @@ impl AccessCache {
 
     /// Returns the length of a blob that a manifest lists. A length from the registry's own
     /// response for the blob takes precedence over the manifest's.
-    pub(super) fn blob_length(&mut self, repository: &Repository, blob: Descriptor) -> u64 {
+    pub(super) fn confirmed_or_listed_length(
+        &mut self,
+        repository: &Repository,
+        blob: Descriptor,
+    ) -> u64 {
         let confirmed = self.blob_lengths.get(&(repository.clone(), blob.digest));
         confirmed.copied().unwrap_or(blob.size)
     }

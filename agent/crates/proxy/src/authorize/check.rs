@@ -79,7 +79,7 @@ pub(super) async fn item(
     let successful_head = async || {
         let extra_headers = None;
         let result = upstream
-            .request_blob(&Method::HEAD, request, extra_headers)
+            .request_following_redirects(&Method::HEAD, request, extra_headers)
             .await;
         result
             .ok()
@@ -194,7 +194,7 @@ async fn send_check(
     }
     let extra_headers = None;
     let followed = upstream
-        .request_blob(&Method::HEAD, request, extra_headers)
+        .request_following_redirects(&Method::HEAD, request, extra_headers)
         .await?;
     let status = followed.response.status();
     // Do not retry when the registry is rate limiting.

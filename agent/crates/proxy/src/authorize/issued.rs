@@ -84,7 +84,7 @@ impl IssuedTokens {
         let mut find = |repository_name| {
             let key = (
                 repository.registry.clone(),
-                principal.credential,
+                principal.credential_hash,
                 repository_name,
             );
             let found = tokens.get(&key).copied();
@@ -108,7 +108,7 @@ impl IssuedTokens {
             // `OutageGrants::record_grant`).
             identity: match for_this_repository {
                 Some(_) => token.identity,
-                None => OutageIdentity::UntracedToken(principal.credential, 0),
+                None => OutageIdentity::UntracedToken(principal.credential_hash, 0),
             },
             proof: IdentityProof::TokenFetchedThroughAgent {
                 is_valid_for_repository: for_this_repository.is_some()

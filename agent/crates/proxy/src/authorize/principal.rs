@@ -29,7 +29,7 @@ const SHORT_LIVED_USERS: [&str; 4] = [
 pub(crate) struct Principal {
     /// The hash of the credentials that the client has sent. A cached grant applies only to exactly
     /// these credentials.
-    pub(crate) credential: CredentialHash,
+    pub(crate) credential_hash: CredentialHash,
     pub(crate) identity: OutageIdentity,
     pub(crate) proof: IdentityProof,
 }
@@ -190,7 +190,7 @@ impl Principal {
             )
         };
         Self {
-            credential,
+            credential_hash: credential,
             identity,
             proof,
         }
@@ -202,9 +202,9 @@ impl Principal {
         if query.is_none() {
             return self;
         }
-        let credential = self.credential.with_query(query);
+        let credential = self.credential_hash.with_query(query);
         Self {
-            credential,
+            credential_hash: credential,
             identity: OutageIdentity::Credentials(credential),
             ..self
         }

@@ -207,7 +207,7 @@ impl AccessQuery {
     pub(super) fn new(repository: &Repository, client: &Principal, item: RepositoryItem) -> Self {
         Self {
             repository: repository.clone(),
-            credential: client.credential,
+            credential: client.credential_hash,
             identity: client.identity,
             item,
             needs_get: false,

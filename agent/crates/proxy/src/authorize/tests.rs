@@ -483,7 +483,7 @@ async fn when_the_registry_is_down_the_policy_decides() {
                 }
                 AccessResult::Unavailable(error) => {
                     assert!(
-                        error.error_class().is_outage() && !allowed,
+                        error.error_class().is_outage_or_rate_limit() && !allowed,
                         "{policy:?} {client:?} {name} {letter}: {error}"
                     );
                 }

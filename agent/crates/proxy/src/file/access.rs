@@ -110,7 +110,7 @@ pub(super) async fn confirm_read_access(
         Some(granted_at) if granted_at.elapsed() < GRANT_TTL => Some(granted_at),
         _ => {
             checks_in_flight
-                .run_or_join_shared(request.url_and_credentials_hash(), check)
+                .run_or_join_sharing_result(request.url_and_credentials_hash(), check)
                 .await
         }
     };
@@ -163,7 +163,11 @@ async fn read_first_byte(services: &Services, file: &Content) -> Option<Instant>
     let upstream = &services.upstream;
     let requested_at = Instant::now();
     // `followed` is the final response, after any redirects.
-    let followed = upstream.request_blob(&Method::GET, &file.upstream_request, Some(extra_headers));
+    let followed = upstream.request_following_redirects(
+        &Method::GET,
+        &file.upstream_request,
+        Some(extra_headers),
+    );
     let followed = followed.await.ok()?;
     let has_expected_length = grant.length.is_none() || grant.length == followed.blob_length();
     let is_not_modified = etag.is_some() && followed.response.status() == StatusCode::NOT_MODIFIED;

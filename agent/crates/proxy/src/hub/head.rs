@@ -20,7 +20,7 @@ use crate::open::SWARM_FILE_BYTES_MIN;
 use crate::outcome::{Failure, Outcome, Reply, ServedFrom};
 
 use super::{
-    API_TIMEOUT, HubRefusal, HubRequest, file_url, paths, raw_file_request,
+    API_TIMEOUT, HubRefusal, HubRequest, file_url, paths, uncompressed_file_request,
     whole_unconditional_request,
 };
 
@@ -32,7 +32,8 @@ impl HubRequest<'_> {
     /// hub's response describes no file, that response is the inner error.
     pub(super) async fn head_file(&self) -> Result<Result<HubFile, UpstreamResponse>, Failure> {
         let upstream_request = &self.client_request.upstream_request;
-        let mut head_request = raw_file_request(upstream_request, upstream_request.url.clone());
+        let mut head_request =
+            uncompressed_file_request(upstream_request, upstream_request.url.clone());
         head_request.headers.remove(RANGE);
         head_request.headers.remove(IF_RANGE);
         let mut commit: Option<HeaderValue> = None;

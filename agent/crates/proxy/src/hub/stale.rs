@@ -102,7 +102,9 @@ impl StaleSearch<'_> {
             Some(FactValue::Text(commit)) => commit,
             // No member has seen this revision resolved or withdrawn. Responses may have been saved
             // under the revision's name, so that name takes the commit's place.
-            None if revision_fact.changed_at() == WallTime::default() => &resource.revision,
+            None if revision_fact.confirmed_or_withdrawn_at() == WallTime::default() => {
+                &resource.revision
+            }
             // The hub has withdrawn the revision.
             _ => return None,
         };
@@ -418,7 +420,7 @@ impl StaleSearch<'_> {
             let fact = hub_facts.local_fact(&Subject::Revision(name.clone()));
             match fact.value() {
                 // The list is at least as new as the fact.
-                _ if fact.changed_at() <= confirmed_at => {}
+                _ if fact.confirmed_or_withdrawn_at() <= confirmed_at => {}
                 Some(FactValue::Text(commit)) if *commit == listed_commit || allows(&fact) => {
                     refs.move_or_remove(&name, Some(commit));
                 }

@@ -12,7 +12,7 @@ use http::{HeaderMap, HeaderName, Uri, Version};
 use crate::outcome::Refusal;
 
 /// The scheme by which the client reached a gateway in front of the agent.
-pub(crate) const FORWARDED_SCHEME: HeaderName = HeaderName::from_static("x-forwarded-proto");
+pub(crate) const X_FORWARDED_PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto");
 
 /// The headers that show that a request has passed a gateway (a reverse proxy).
 pub(super) const GATEWAY_HEADERS: [&str; 5] = [
@@ -144,7 +144,7 @@ impl Inbound {
 
     /// Returns the scheme by which the client has reached the agent, or a gateway in front of it.
     pub(super) fn client_scheme(&self, headers: &HeaderMap) -> &'static str {
-        let forwarded = headers.get(FORWARDED_SCHEME);
+        let forwarded = headers.get(X_FORWARDED_PROTO);
         if self.is_tls || forwarded.is_some_and(|scheme| scheme == "https") {
             "https"
         } else {

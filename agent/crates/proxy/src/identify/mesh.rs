@@ -11,7 +11,7 @@ use darter_upstream::retain_headers;
 use http::HeaderName;
 use http::request::Parts;
 
-use super::inbound::{FORWARDED_SCHEME, GATEWAY_HEADERS, Inbound};
+use super::inbound::{GATEWAY_HEADERS, Inbound, X_FORWARDED_PROTO};
 use crate::s3::signature::signed_headers;
 
 /// The prefixes of the headers that only a mesh's proxy adds: those of Linkerd, Envoy, Istio and
@@ -82,7 +82,9 @@ fn identifies_workload(name: &HeaderName) -> bool {
 
 fn describes_hop(name: &HeaderName) -> bool {
     let text = name.as_str();
-    name == FORWARDED_SCHEME || GATEWAY_HEADERS.contains(&text) || OTHER_HOP_HEADERS.contains(&text)
+    name == X_FORWARDED_PROTO
+        || GATEWAY_HEADERS.contains(&text)
+        || OTHER_HOP_HEADERS.contains(&text)
 }
 
 #[cfg(test)]

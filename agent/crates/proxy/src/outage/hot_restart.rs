@@ -55,7 +55,7 @@ pub(super) fn load_outages(facts: &FactStore) -> Vec<(ProbeTarget, WallTime)> {
             role: if is_token_service {
                 ProbeRole::TokenService
             } else {
-                ProbeRole::Content
+                ProbeRole::ContactedServer
             },
         };
         Some((probe_target, since))

@@ -80,7 +80,7 @@ pub(crate) struct ProbeTarget {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum ProbeRole {
     /// The registry or hub to which the agent sends the request.
-    Content,
+    ContactedServer,
     /// That registry's token service.
     TokenService,
     /// The registry behind a pull-through cache, to which a client turns by itself after an error.
@@ -234,7 +234,7 @@ impl Prober {
         let target = ProbeTarget {
             server: Server::from_url(&request.server.parse().ok()?).ok()?,
             url: request.url.parse().ok()?,
-            role: ProbeRole::Content,
+            role: ProbeRole::ContactedServer,
         };
         // The last probe comes after the loop, because no delay follows it.
         for _ in 1..PROBES_PER_MEMBER_REQUEST {
@@ -364,7 +364,9 @@ impl Prober {
                 // The client contacts the registry behind a pull-through cache by itself, and may
                 // trust a CA that the agent lacks. So an error that does not indicate an outage
                 // counts as a successful probe.
-                Err(error) if is_fallback && !error.error_class().is_outage() => return Ok(None),
+                Err(error) if is_fallback && !error.error_class().is_outage_or_rate_limit() => {
+                    return Ok(None);
+                }
                 response => response.map_err(|error| ProbeError::Failed(error.into()))?,
             };
             let status = response.status();
@@ -376,7 +378,7 @@ impl Prober {
             let is_from_upstream =
                 is_clearly_from_upstream(&response) || status == StatusCode::TOO_MANY_REQUESTS;
             if (is_tag || !is_from_upstream)
-                && error_class_of(&response).is_some_and(ErrorClass::is_outage)
+                && error_class_of(&response).is_some_and(ErrorClass::is_outage_or_rate_limit)
             {
                 return Err(ProbeError::Status(status));
             }

@@ -18,7 +18,7 @@ use regex::Regex;
 use tokio::time::Instant;
 
 use crate::client_request::ClientRequest;
-use crate::identify::inbound::FORWARDED_SCHEME;
+use crate::identify::inbound::X_FORWARDED_PROTO;
 use crate::outage::monitor::UpstreamMonitor;
 use crate::outage::probe::ProbeTarget;
 use darter_common::single_flight::SingleFlight;
@@ -191,7 +191,7 @@ fn may_influence_realm(headers: &HeaderMap) -> bool {
     let mut unknown_or_credential_headers = headers.clone();
     retain_only_credentials(&mut unknown_or_credential_headers);
     unknown_or_credential_headers.remove(AUTHORIZATION);
-    !unknown_or_credential_headers.is_empty() || headers.contains_key(FORWARDED_SCHEME)
+    !unknown_or_credential_headers.is_empty() || headers.contains_key(X_FORWARDED_PROTO)
 }
 
 /// Removes the scope, so that the challenge fits any repository of the registry. The challenge may

@@ -159,7 +159,7 @@ async fn find_in_order(
             // The member that got the grant may have resolved the tag up to `tag_ttl`
             // (`query.age_max`) before its grant, so the tag is recorded with that earlier time.
             let resolved_at = granted_at.checked_sub(query.age_max);
-            request.record_tag((resolved_tag, resolved_at.unwrap_or(granted_at)));
+            request.record_tag_as_fact((resolved_tag, resolved_at.unwrap_or(granted_at)));
             if requested_digest.is_none() {
                 request.services.metrics.cached_tag_lookups.inc();
             }
@@ -285,7 +285,7 @@ async fn find_by_tag(
     let Some(mut served) = fetched else {
         return Ok(None);
     };
-    request.record_tag((served.resolved_tag.unwrap_or(resolved_tag), requested_at));
+    request.record_tag_as_fact((served.resolved_tag.unwrap_or(resolved_tag), requested_at));
     served.looked_up_at = Some(lookup_started_at);
     Ok(Some(served))
 }

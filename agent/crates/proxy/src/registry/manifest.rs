@@ -84,7 +84,7 @@ pub(super) async fn from_registry(
         return Ok(served);
     };
     let dated_tag = (resolved_tag, requested_at);
-    request.record_tag(dated_tag);
+    request.record_tag_as_fact(dated_tag);
     // The tag's home passes the result on to other members. An `age_max` of zero means that the
     // setting `tag_ttl` is off, so members do not reuse each other's results.
     if let Some(query) = query.filter(|query| !query.age_max.is_zero()) {

@@ -391,7 +391,9 @@ async fn resolve_tag(request: &RegistryRequest<'_>) -> Option<(ResolvedTag, Wall
         tag_fact_behind_pull_through_cache(request, tag)
     );
     let index_fact = match fact_behind_cache {
-        Some(fact) if fact.changed_at() > index_fact.changed_at() => fact,
+        Some(fact) if fact.confirmed_or_withdrawn_at() > index_fact.confirmed_or_withdrawn_at() => {
+            fact
+        }
         _ => index_fact,
     };
     let client_headers = request.client_request.headers();

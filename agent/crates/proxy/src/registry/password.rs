@@ -58,7 +58,7 @@ pub(super) enum PasswordTestReason {
     Rejected,
     /// The password may only lack a permission, as after a 403. It counts as wrong only if it fails
     /// the test.
-    Restricted,
+    MayLackPermission,
 }
 
 /// If a client's password is wrong, revokes its grants for the whole registry of `repository`.
@@ -264,7 +264,9 @@ async fn run_test(
             .send_without_signing_in(&registry_url, request)
             .await
         {
-            Ok(response) if !error_class_of(&response).is_some_and(ErrorClass::is_outage) => {
+            Ok(response)
+                if !error_class_of(&response).is_some_and(ErrorClass::is_outage_or_rate_limit) =>
+            {
                 return response.status();
             }
             _ => sleep(RETRY_INTERVAL).await,

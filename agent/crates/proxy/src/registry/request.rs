@@ -368,7 +368,7 @@ impl<'a> RegistryRequest<'a> {
             },
             upstream_request: client_request.upstream_request.clone(),
             // The intent is what the client's headers say about its purpose, such as `no-cache`.
-            intent: client_request.intent(),
+            intent: client_request.read_intent(),
             task: self.task(digest),
             digest: Some(digest),
             grant,
@@ -420,7 +420,7 @@ impl<'a> RegistryRequest<'a> {
     /// Records the manifest that the requested tag has resolved to. An index is always recorded
     /// under the first of the [`tag_subjects`]. For any other manifest, the client's `Accept`
     /// decides the subject.
-    pub(super) fn record_tag(&self, (resolved_tag, resolved_at): DatedTag) {
+    pub(super) fn record_tag_as_fact(&self, (resolved_tag, resolved_at): DatedTag) {
         let Some([index_subject, no_index_subject]) = self.tag().map(tag_subjects) else {
             return;
         };

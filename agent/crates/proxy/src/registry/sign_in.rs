@@ -168,7 +168,10 @@ async fn should_tokens_go_through_agent(request: &RegistryRequest<'_>, url: Uri)
         return Some(through_agent);
     }
     let probe = probe_realm(request, realm, url);
-    challenges.realm_probes.run_or_join_shared(key, probe).await
+    challenges
+        .realm_probes
+        .run_or_join_sharing_result(key, probe)
+        .await
 }
 
 /// Probes a token service at `url`. Records and returns whether clients fetch its tokens through
@@ -232,7 +235,7 @@ async fn probe_realm(request: &RegistryRequest<'_>, realm: Server, url: Uri) -> 
 /// because that proxy cannot reach `realm`. A proxy can respond in a server's place only over plain
 /// HTTP.
 fn may_be_from_proxy<B>(realm: &Server, response: &Response<B>) -> bool {
-    error_class_of(response).is_some_and(ErrorClass::is_outage)
+    error_class_of(response).is_some_and(ErrorClass::is_outage_or_rate_limit)
         && response.status() != StatusCode::TOO_MANY_REQUESTS
         && !realm.is_https()
 }

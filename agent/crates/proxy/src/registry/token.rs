@@ -306,9 +306,9 @@ impl TokenRequest<'_> {
     /// grants if it is wrong.
     async fn test_password(&self, form: &TokenForm, identity: OutageIdentity, status: StatusCode) {
         // If the test has no result, `reason` decides: a `Rejected` password counts as wrong, and
-        // a `Restricted` one does not.
+        // a `MayLackPermission` one does not.
         let reason = match status {
-            StatusCode::FORBIDDEN => PasswordTestReason::Restricted,
+            StatusCode::FORBIDDEN => PasswordTestReason::MayLackPermission,
             _ => PasswordTestReason::Rejected,
         };
         let probe_target = self.token_service().filter(|_| !form.has_refresh_token);

@@ -82,8 +82,9 @@ fn route_info_for(
     let principal = services.authorizer.principal(&repository, request);
     // The prefix is the part of the URL's path before `/v2/`, and is usually empty.
     let api_root = format!("{}/v2/", path.prefix);
-    // The role `Content` says that the probed server is the registry, and not its token service.
-    let probe_target = ProbeTarget::new(&registry, &api_root, ProbeRole::Content)?;
+    // The role `ContactedServer` says that the probed server is the registry, and not its token
+    // service.
+    let probe_target = ProbeTarget::new(&registry, &api_root, ProbeRole::ContactedServer)?;
     Some(RouteInfo {
         token_service: token::url_without_scope(refusal_headers)
             .map(|url| ProbeTarget::token_service(&registry, url)),

@@ -333,7 +333,7 @@ pub(super) async fn revoke_if_password_rejected(
             services,
             repository,
             identity,
-            PasswordTestReason::Restricted,
+            PasswordTestReason::MayLackPermission,
             test,
         )
         .await;

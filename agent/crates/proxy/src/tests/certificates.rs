@@ -114,7 +114,7 @@ async fn no_other_server_sees_the_certificate() {
         ("https://registry.example:5000/", false),
     ] {
         let answer = upstream
-            .request_blob(&Method::GET, &with_certificate(&proxy, url), None)
+            .request_following_redirects(&Method::GET, &with_certificate(&proxy, url), None)
             .await;
         assert_eq!(answer.is_ok(), is_shown, "{url}");
     }

@@ -64,12 +64,12 @@ pub(super) struct RuntimeApi {
 
 impl RuntimeApi {
     pub(super) fn find(setup: &RuntimeSetup<'_>) -> Self {
-        // `setup.root` is the directory at which this process sees the host's `/`. This closure
+        // `setup.host_fs` is the directory at which this process sees the host's `/`. This closure
         // turns a path on the host into a path for this process.
         let locate = |path: &str| {
             setup
-                .root
-                .locate(&setup.root.resolve_symlinks(Path::new(path)))
+                .host_fs
+                .rooted_path(&setup.host_fs.resolve_symlinks(Path::new(path)))
         };
         let runtime = setup.runtime();
         let path = match runtime {
@@ -85,7 +85,7 @@ impl RuntimeApi {
             }
             Runtime::Crio => Some(locate(crio::SOCKET)),
             // podman is run only if this process's `/` is the host's.
-            Runtime::Podman if setup.root.is_own_root() => find_program("podman"),
+            Runtime::Podman if setup.host_fs.is_own_root() => find_program("podman"),
             Runtime::Podman => None,
         };
         Self {

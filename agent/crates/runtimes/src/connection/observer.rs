@@ -77,7 +77,7 @@ impl Observer {
         let mut listeners = JoinSet::new();
         // This process listens only if the ports use plain HTTP, because it cannot read a request
         // inside TLS.
-        if setup.is_in_pod && setup.tls_cert().is_none() {
+        if setup.is_in_pod && setup.agent_cert_file().is_none() {
             for (address, registry) in &ports {
                 if let Ok(listener) = TcpListener::bind(address).await {
                     listeners.spawn(listen(listener, registry.clone(), heard_registries.clone()));

@@ -38,16 +38,16 @@ pub(super) fn plan(
     flavour: ContainerdFlavour,
     plan: &mut RuntimePlan,
 ) -> anyhow::Result<()> {
-    let host_fs = &setup.root;
+    let host_fs = &setup.host_fs;
     let drop_in = Path::new(DROP_IN);
     anyhow::ensure!(
-        !(setup.args.no_runtime_blobs && host_fs.locate(drop_in).exists()),
+        !(setup.args.no_runtime_blobs && host_fs.rooted_path(drop_in).exists()),
         "{DROP_IN} already gives the agent containerd's blobs: run `darter node configure \
          --runtime containerd --undo` first"
     );
     let mut unit_files: Vec<PathBuf> = AGENT_UNIT_FILES.iter().map(PathBuf::from).collect();
     // A masked unit counts as missing, because it is a symlink to `/dev/null` and no regular file.
-    unit_files.retain(|unit| host_fs.locate(unit).is_file());
+    unit_files.retain(|unit| host_fs.rooted_path(unit).is_file());
     if unit_files.is_empty()
         || setup.args.no_runtime_blobs
         || setup.config.cache.runtime_blobs_dir.is_some()
@@ -59,7 +59,7 @@ pub(super) fn plan(
     let drop_in_dir = drop_in.with_file_name("");
     unit_files.extend(host_fs.files_with_extension(&drop_in_dir, "conf")?);
     for file in unit_files.iter().filter(|file| *file != drop_in) {
-        if host_fs.locate(file).is_file()
+        if host_fs.rooted_path(file).is_file()
             && host_fs
                 .read(file)?
                 .is_some_and(|text| text.contains(BLOBS_VARIABLE))

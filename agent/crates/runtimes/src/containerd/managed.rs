@@ -46,10 +46,10 @@ const SYSTEMS: [ManagedSystem; 2] = [
 /// tests for each registry whether the runtime pulls through the agent. The plan lists likely
 /// causes, which are shown only for a registry that fails that test.
 pub(super) fn plan(setup: &RuntimeSetup<'_>) -> Option<RuntimePlan> {
-    let fs_root = &setup.root;
+    let fs_root = &setup.host_fs;
     let url = setup.agent_url();
     let is_running =
-        |system: &&ManagedSystem| fs_root.locate(Path::new(system.marker_path)).exists();
+        |system: &&ManagedSystem| fs_root.rooted_path(Path::new(system.marker_path)).exists();
     let system = SYSTEMS.iter().find(is_running)?;
     let name = system.name;
     let remedy = system.remedy.replace("URL", &url);
@@ -77,7 +77,7 @@ fn add_likely_failure_causes(
     remedy: &str,
     plan: &mut RuntimePlan,
 ) -> anyhow::Result<()> {
-    let fs_root = &setup.root;
+    let fs_root = &setup.host_fs;
     let url = setup.agent_url();
     let name = system.name;
     let config = fs_root
@@ -85,7 +85,7 @@ fn add_likely_failure_causes(
         .unwrap_or_default();
     let mut does_any_file_name_agent = config.contains(&url);
     for folder in fs_root.entries(Path::new(system.hosts_dir))? {
-        if !fs_root.locate(&folder).is_dir() {
+        if !fs_root.rooted_path(&folder).is_dir() {
             continue;
         }
         let file = folder.join(HOSTS_FILE);
@@ -96,7 +96,7 @@ fn add_likely_failure_causes(
             does_any_file_name_agent = true;
             if let Some(earlier_host) = host_before_agent(&text, &url) {
                 let registry = registry_of_folder(&folder);
-                plan.add_host_before_agent(registry.as_ref(), &file, &earlier_host);
+                plan.record_host_before_agent(registry.as_ref(), &file, &earlier_host);
             }
         } else if let Some(host) = registry_of_folder(&folder) {
             let problem = Problem::new(

@@ -25,8 +25,8 @@ pub(super) fn plan_registry_files(
 ) -> anyhow::Result<()> {
     // If a symlink makes two registries share their settings, an entry for the agent would apply to
     // both, and change which images they get.
-    links::check_no_shared_settings(&setup.root, &lookup.folders, host)?;
-    let mut hosts = lookup.find(&setup.root, &registry_name(host))?;
+    links::check_no_shared_settings(&setup.host_fs, &lookup.folders, host)?;
+    let mut hosts = lookup.find(&setup.host_fs, &registry_name(host))?;
     // k3s can embed a peer-to-peer mirror of its own, which it always puts before all other hosts.
     rancher::check_no_embedded_mirror(&hosts)?;
     // If the registry inherits its settings from another directory, such as `_default`, they are
@@ -41,14 +41,14 @@ pub(super) fn plan_registry_files(
         hosts.inherited_from()
     };
     let copy_note = inherited_from.map(|from| {
-        let own_folder = hosts.folder.display();
+        let own_folder = hosts.own_folder.display();
         let from = from.display();
         format!(
             "{own_folder} begins as a copy of {from}, which no longer applies to {host}: make \
              future changes in both"
         )
     });
-    let folder = hosts.folder.clone();
+    let folder = hosts.own_folder.clone();
     plan_hosts_file_with_agent(setup, lookup, hosts, host, plan)?;
     plan.notes.extend(copy_note);
     link_below_unsplit_config_path(setup, lookup, &folder, Some(host), plan)
@@ -63,7 +63,7 @@ fn plan_hosts_file_with_agent(
     host: &HostPort,
     plan: &mut RuntimePlan,
 ) -> anyhow::Result<()> {
-    let path = hosts.folder.join(HOSTS_FILE);
+    let path = hosts.own_folder.join(HOSTS_FILE);
     let mut document = hosts.document;
     let agent_url = setup.agent_url();
     // A new file gets the key `server`, the registry's own URL, only if the arguments or the
@@ -74,7 +74,7 @@ fn plan_hosts_file_with_agent(
     }
     // This is the registry or mirror from which containerd would pull without the agent.
     let upstream = upstream::find(setup, &path, &document, host)?;
-    let entry = agent_entry(&upstream, setup.tls_cert());
+    let entry = agent_entry(&upstream, setup.agent_cert_file());
     let mut entry = insert_agent_entry_first(&path, &mut document, &agent_url, entry)?;
     if let Some(entry) = &mut entry {
         // containerd normally falls back to the registry itself when all mirrors fail. It cannot do
@@ -98,13 +98,13 @@ fn plan_hosts_file_with_agent(
     }
     let text = document.to_string();
     if let Some(first) = upstream::host_before_agent(&text, &agent_url) {
-        plan.add_host_before_agent(Some(host), &path, &first);
+        plan.record_host_before_agent(Some(host), &path, &first);
     }
     plan.notes.extend(upstream.notes);
     // The operator may edit the file too, so darter owns only a part of its text.
     plan.files.push(DesiredFile {
         is_secret: has_credentials,
-        ..DesiredFile::partly_owned(path, text, hosts.mode)
+        ..DesiredFile::partly_owned(path, text, hosts.file_mode)
     });
     Ok(())
 }
@@ -127,11 +127,11 @@ pub(super) fn link_below_unsplit_config_path(
     let Some(unsplit_path) = &lookup.unsplit_config_path else {
         return Ok(());
     };
-    let root = &setup.root;
+    let root = &setup.host_fs;
     let name = host.map_or_else(|| DEFAULT_FOLDER.to_owned(), registry_name);
     let no_later_folders = &[];
     let existing = HostsConfig::find(root, unsplit_path, no_later_folders, &name)?;
-    let canonical = |path: &Path| fs::canonicalize(root.locate(path)).ok();
+    let canonical = |path: &Path| fs::canonicalize(root.rooted_path(path)).ok();
     // The lookup may find a link to the `_default` in one of `config_path`'s directories. Such a
     // link does not count as a directory of the operator, so the registry still gets its own link.
     let is_linked_default = |from: &Path| {

@@ -40,7 +40,7 @@ const MERGES_SINCE: ContainerdVersion = (2, 0, 0);
 pub(super) fn hosts_lookup_and_settings(
     setup: &RuntimeSetup<'_>,
 ) -> anyhow::Result<(HostsLookup, ContainerdSettings)> {
-    let root = &setup.root;
+    let root = &setup.host_fs;
     let installed_version = || parse_version(&run_containerd(root, &["--version"])?);
     let running_version = setup.containerd_version;
     let version = running_version.or_else(installed_version);

@@ -47,10 +47,10 @@ pub(super) fn plan(
     lookup: &HostsLookup,
     plan: &mut RuntimePlan,
 ) -> anyhow::Result<()> {
-    let root = &setup.root;
+    let root = &setup.host_fs;
     let agent_url = setup.agent_url();
     let mut default_settings = find_default_settings(setup, lookup)?;
-    let default_hosts_file = default_settings.folder.join(HOSTS_FILE);
+    let default_hosts_file = default_settings.own_folder.join(HOSTS_FILE);
     // This fails if k3s or RKE2 has put its own peer-to-peer mirror into the settings.
     rancher::check_no_embedded_mirror(&default_settings)?;
     if let Some(problem) = problem_with_default(&default_settings, &agent_url) {
@@ -64,7 +64,7 @@ pub(super) fn plan(
         return Ok(());
     }
     let is_default_in_last_folder =
-        default_settings.folder.parent() == lookup.folders.last().map(PathBuf::as_path);
+        default_settings.own_folder.parent() == lookup.folders.last().map(PathBuf::as_path);
     for (name, host) in registries_with_own_settings(setup, lookup)? {
         let settings = match lookup.find(root, &name) {
             Ok(settings) => settings,
@@ -101,15 +101,17 @@ pub(super) fn plan(
         if let Some(source_folder) = settings.inherited_from().filter(|source_folder| {
             !is_default_in_last_folder && !source_folder.ends_with(DEFAULT_FOLDER)
         }) {
-            plan.files
-                .push(DesiredFile::symlink(settings.folder.clone(), source_folder));
+            plan.files.push(DesiredFile::symlink(
+                settings.own_folder.clone(),
+                source_folder,
+            ));
         }
     }
     // The agent's entry gets the `header` table of `_default`, and may pull and resolve for any
     // registry.
     let entry = agent_entry(
         &upstream::default_upstream_host(&default_settings.document),
-        setup.tls_cert(),
+        setup.agent_cert_file(),
     );
     insert_agent_entry_first(
         &default_hosts_file,
@@ -121,12 +123,18 @@ pub(super) fn plan(
     plan.files.push(DesiredFile::partly_owned(
         default_hosts_file,
         text,
-        default_settings.mode,
+        default_settings.file_mode,
     ));
     // Some versions of containerd take a list such as `/a:/b` in `config_path` for a single path,
     // and so look for `/a:/b/_default`. A link there leads to the real `_default`.
     let no_registry = None;
-    link_below_unsplit_config_path(setup, lookup, &default_settings.folder, no_registry, plan)
+    link_below_unsplit_config_path(
+        setup,
+        lookup,
+        &default_settings.own_folder,
+        no_registry,
+        plan,
+    )
 }
 
 /// Returns the settings of `_default`, with the directory into which to write them.
@@ -142,11 +150,11 @@ fn find_default_settings(
     setup: &RuntimeSetup<'_>,
     lookup: &HostsLookup,
 ) -> anyhow::Result<HostsConfig> {
-    let root = &setup.root;
+    let root = &setup.host_fs;
     let settings = lookup.find(root, DEFAULT_FOLDER)?;
     let has_docker = DOCKER_PATHS
         .iter()
-        .any(|path| root.locate(Path::new(path)).exists());
+        .any(|path| root.rooted_path(Path::new(path)).exists());
     let may_use_last = |last_folder: &Path| {
         // `next_steps` is set if the operator must act before containerd reads the directories in
         // `lookup`.
@@ -206,9 +214,10 @@ fn registries_with_own_settings(
 ) -> anyhow::Result<BTreeMap<String, HostPort>> {
     let mut hosts: Vec<HostPort> = lookup.credentials.hosts().cloned().collect();
     for folder in &lookup.folders {
-        let entries = setup.root.entries(folder)?.into_iter();
-        let folders = entries
-            .filter(|entry| !entry.ends_with(DEFAULT_FOLDER) && setup.root.locate(entry).is_dir());
+        let entries = setup.host_fs.entries(folder)?.into_iter();
+        let folders = entries.filter(|entry| {
+            !entry.ends_with(DEFAULT_FOLDER) && setup.host_fs.rooted_path(entry).is_dir()
+        });
         hosts.extend(folders.filter_map(|folder| registry_of_folder(&folder)));
     }
     let agent_address = setup.proxy_address().to_string();
@@ -235,10 +244,13 @@ fn reason_to_skip(
     {
         return Some("It is on this host");
     }
-    let paths = [settings.folder.clone(), settings.folder.join(HOSTS_FILE)];
+    let paths = [
+        settings.own_folder.clone(),
+        settings.own_folder.join(HOSTS_FILE),
+    ];
     if paths
         .iter()
-        .any(|path| setup.root.locate(path).is_symlink())
+        .any(|path| setup.host_fs.rooted_path(path).is_symlink())
     {
         return Some("Its settings are behind a link");
     }

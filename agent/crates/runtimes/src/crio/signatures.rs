@@ -68,7 +68,7 @@ pub(super) fn plan(root: &FsRoot, mirrors: &[&CrioMirror]) -> anyhow::Result<Opt
     }
     // A scope that appears in two files makes every pull fail.
     agent_scopes.retain(|scope, _| !existing_scopes.contains_key(scope));
-    let is_needed = !agent_scopes.is_empty() || root.locate(Path::new(AGENT_FILE)).exists();
+    let is_needed = !agent_scopes.is_empty() || root.rooted_path(Path::new(AGENT_FILE)).exists();
     Ok(is_needed.then(|| {
         DesiredFile::wholly_owned(
             AGENT_FILE,

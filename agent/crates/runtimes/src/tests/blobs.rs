@@ -70,5 +70,5 @@ fn the_drop_in_joins_an_earlier_record_and_is_undone_with_it() {
     };
     assert!(node.plan_with(CONFIG, &declined).is_err());
     record::undo(&node.root, runtime).unwrap();
-    assert!(!node.root.locate(Path::new("/etc")).exists());
+    assert!(!node.root.rooted_path(Path::new("/etc")).exists());
 }

@@ -74,7 +74,7 @@ async fn run_pod(
         RuntimeKind::Crio => "/run/crio/crio.sock",
         _ => "/run/containerd/containerd.sock",
     };
-    let _runtime = runtime(&node.root.locate(Path::new(socket)), proxy, registries);
+    let _runtime = runtime(&node.root.rooted_path(Path::new(socket)), proxy, registries);
     let (_port, admin) = reserve_port();
     let cache = node.folder.path();
     let yaml = format!(
@@ -213,7 +213,7 @@ async fn a_failed_test_of_the_cri_is_disproved_only_by_a_request_after_a_restart
     node.write("/config.yaml", &yaml);
     let socket = node
         .root
-        .locate(Path::new("/run/containerd/containerd.sock"));
+        .rooted_path(Path::new("/run/containerd/containerd.sock"));
     let _before = runtime(&socket, address, &[]);
     configure(&node.args(RuntimeKind::Containerd))
         .await

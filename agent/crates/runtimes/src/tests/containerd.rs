@@ -72,7 +72,7 @@ fn hosts_are_also_found_below_the_misread_list_path() {
     stage
         .run(RuntimeKind::Containerd, CONFIG, registry)
         .unwrap();
-    let link = stage.root.locate(Path::new(one));
+    let link = stage.root.rooted_path(Path::new(one));
     fs::remove_file(&link).unwrap();
     std::os::unix::fs::symlink("elsewhere", &link).unwrap();
     assert_refused(stage.undo(RuntimeKind::Containerd), "changed since");
@@ -327,7 +327,7 @@ fn the_effective_directory_is_written() {
         "# all\nca = [\"a.crt\", \"/b.crt\"] # both\nclient = [[\"c.cert\", \"c.key\"]]\n";
     stage.write(&file("_default"), default);
     fs::set_permissions(
-        stage.root.locate(Path::new(&file("_default"))),
+        stage.root.rooted_path(Path::new(&file("_default"))),
         fs::Permissions::from_mode(0o600),
     )
     .unwrap();
@@ -346,7 +346,7 @@ fn the_effective_directory_is_written() {
     let copied = copied.replace("\"c.", "\"/etc/containerd/certs.d/_default/c.");
     assert!(text.starts_with(&format!("{copied}\n{agent}")), "{text}");
     assert_eq!(
-        fs::metadata(stage.root.locate(Path::new(HOSTS)))
+        fs::metadata(stage.root.rooted_path(Path::new(HOSTS)))
             .unwrap()
             .permissions()
             .mode()

@@ -383,7 +383,7 @@ async fn only_a_flag_changes_the_method_of_an_earlier_run() {
         configure(&args).await.unwrap();
         for file in proxy_files {
             assert_eq!(
-                node.root.locate(Path::new(file)).exists(),
+                node.root.rooted_path(Path::new(file)).exists(),
                 is_proxy,
                 "{args:?}"
             );

@@ -289,7 +289,7 @@ fn registries_without_tls_go_through_the_agent_as_well() {
     assert!(
         !stage
             .root
-            .locate(Path::new("/etc/docker/certs.d/10.77.0.1:5000"))
+            .rooted_path(Path::new("/etc/docker/certs.d/10.77.0.1:5000"))
             .exists()
     );
     // A name is not on loopback only because it begins like one.
@@ -311,7 +311,7 @@ fn registries_without_tls_go_through_the_agent_as_well() {
         .run(RuntimeKind::Docker, &yaml, &["10.77.0.1:5000"])
         .unwrap();
     let certificates = Path::new("/etc/docker/certs.d/10.77.0.1:5000");
-    assert!(stage.root.locate(certificates).exists());
+    assert!(stage.root.rooted_path(certificates).exists());
     // They need no CA.
     let stage = NodeFixture::new();
     let start = "[Service]\nExecStart=/usr/sbin/dockerd -H fd:// \\\n  --insecure-registry \

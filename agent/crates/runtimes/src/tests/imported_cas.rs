@@ -44,10 +44,10 @@ async fn a_runtimes_ca_is_adopted_for_its_own_server() {
         node.write(MAIN, &main_file(""));
         node.write(&own, &(ca.cert.pem() + &ca.signing_key.serialize_pem()));
         node.write(&format!("{folder}/hosts.toml"), hosts);
-        let link = node.root.locate(&Path::new(folder).join("ca.crt"));
+        let link = node.root.rooted_path(&Path::new(folder).join("ca.crt"));
         std::os::unix::fs::symlink(own, link).unwrap();
         let yaml = node.hijack("a.example") + "\nregistry_mirror: {remote: https://a.example}";
-        let cache = node.root.locate(Path::new("/cache"));
+        let cache = node.root.rooted_path(Path::new("/cache"));
         node.write(
             "/config.yaml",
             &format!("{yaml}\ncache: {{dir: {}}}", cache.display()),
@@ -93,7 +93,7 @@ async fn with_another_root_the_list_of_this_host_stays() {
     let other = NodeFixture::new();
     other.write("/cache/epoch", "");
     other.write(&format!("{CERTS}/b.example/ca.crt"), &ca);
-    let list = other.root.locate(Path::new("/cache/node-cas.json"));
+    let list = other.root.rooted_path(Path::new("/cache/node-cas.json"));
     for undo in [false, true] {
         let args = NodeConfigureArgs {
             root: other.folder.path().to_owned(),

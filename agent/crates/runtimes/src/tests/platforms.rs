@@ -31,7 +31,7 @@ impl NodeFixture {
     /// Runs the init container, and returns each problem as `CAUSE: CURE`. The runtimes of these
     /// tests accept no pull, so the problem of having no test is left out.
     pub(super) async fn pod(&self, runtime: RuntimeKind, yaml: &str) -> Vec<String> {
-        let cache = self.root.locate(Path::new("/cache"));
+        let cache = self.root.rooted_path(Path::new("/cache"));
         fs::create_dir_all(&cache).unwrap();
         let yaml = format!("cache: {{dir: {}}}\n{yaml}", cache.display());
         let config = Config::parse("f", &yaml, std::iter::empty()).unwrap();
@@ -66,7 +66,7 @@ impl NodeFixture {
 
     /// Answers like a containerd of this version without the CRI.
     fn containerd(&self, version: &'static str) -> AbortOnDropHandle<()> {
-        let socket = self.root.locate(Path::new(SOCKET));
+        let socket = self.root.rooted_path(Path::new(SOCKET));
         fs::create_dir_all(socket.parent().unwrap()).unwrap();
         let listener = UnixListener::bind(socket).unwrap();
         let length = u8::try_from(version.len()).unwrap();
@@ -90,7 +90,7 @@ impl NodeFixture {
     /// Returns the configuration of a secret.
     fn secret(&self) -> String {
         self.write("/secret", &"Qm9v".repeat(11));
-        let path = self.root.locate(Path::new("/secret"));
+        let path = self.root.rooted_path(Path::new("/secret"));
         fs::set_permissions(&path, fs::Permissions::from_mode(0o600)).unwrap();
         let local_address = "peer: {listen: '127.0.0.1:15001'}\ngossip: {listen: '127.0.0.1:8002'}";
         format!("secret_file: {}\n{local_address}\n", path.display())
@@ -101,7 +101,7 @@ impl NodeFixture {
     }
 
     fn mode(&self, path: &str) -> u32 {
-        let meta = fs::metadata(self.root.locate(Path::new(path))).unwrap();
+        let meta = fs::metadata(self.root.rooted_path(Path::new(path))).unwrap();
         meta.permissions().mode() & 0o777
     }
 }
@@ -159,9 +159,11 @@ fn settings_that_the_agent_would_change_stay_as_they_are() {
         node.write(&format!("{CERTS}/{name}/hosts.toml"), text);
     }
     node.write(&format!("{CERTS}/r.example/ca.crt"), "");
-    let link = node.root.locate(&Path::new(CERTS).join("docker.io"));
+    let link = node.root.rooted_path(&Path::new(CERTS).join("docker.io"));
     std::os::unix::fs::symlink("../corp", link).unwrap();
-    let link = node.root.locate(&Path::new(CERTS).with_file_name("corp"));
+    let link = node
+        .root
+        .rooted_path(&Path::new(CERTS).with_file_name("corp"));
     std::os::unix::fs::symlink("certs.d/harbor.example", link).unwrap();
     node.run(RuntimeKind::Containerd, "", &[]).unwrap();
     for (name, text) in files {
@@ -190,7 +192,7 @@ fn a_named_registry_may_link_to_settings_of_its_own() {
     node.write(MAIN, &main_file(""));
     node.write(&format!("{CERTS}/other.example/hosts.toml"), "");
     node.write("/etc/containerd/company/hosts.toml", "");
-    let link = node.root.locate(&Path::new(CERTS).join("r.example"));
+    let link = node.root.rooted_path(&Path::new(CERTS).join("r.example"));
     std::os::unix::fs::symlink("../company", link).unwrap();
     node.run(RuntimeKind::Containerd, "", &["r.example"])
         .unwrap();
@@ -333,7 +335,7 @@ fn a_file_that_is_gone_counts_as_undone() {
     let node = NodeFixture::new();
     node.write(HOSTS, "server = \"https://registry.example.org\"\n");
     node.run(RuntimeKind::Containerd, CONFIG, &[]).unwrap();
-    let file = node.root.locate(Path::new(HOSTS));
+    let file = node.root.rooted_path(Path::new(HOSTS));
     fs::remove_file(&file).unwrap();
     assert!(
         node.undo(RuntimeKind::Containerd)
@@ -361,7 +363,7 @@ async fn the_default_hides_no_directory_unless_docker_would_read_it() {
             assert!(
                 !node
                     .root
-                    .locate(&Path::new(other).join("_default"))
+                    .rooted_path(&Path::new(other).join("_default"))
                     .exists()
             );
         }
@@ -400,7 +402,9 @@ async fn links_in_the_cache_are_replaced_and_not_followed() {
     let _containerd = node.containerd("1.7.27");
     node.write("/cache/epoch", "");
     node.write("/other", "as it was");
-    let file = node.root.locate(Path::new("/cache/node-problems.json"));
+    let file = node
+        .root
+        .rooted_path(Path::new("/cache/node-problems.json"));
     std::os::unix::fs::symlink("../other", &file).unwrap();
     node.expect("", &["config_path"]).await;
     assert_eq!(node.read("/other"), "as it was");
@@ -466,7 +470,7 @@ async fn generated_files_are_only_checked() {
         let node = NodeFixture::new();
         node.write(marker, "");
         node.expect("", &[name, AGENT]).await;
-        assert!(!node.root.locate(Path::new("/etc/darter")).exists());
+        assert!(!node.root.rooted_path(Path::new("/etc/darter")).exists());
         let text = format!("[host.'{AGENT}']");
         node.write(&format!("{hosts}/_default/hosts.toml"), &text);
         node.expect("", &[]).await;
@@ -516,7 +520,7 @@ async fn k3s_gets_logins_without_a_restart() {
             node.read(&hosts("a.example"))
                 .contains(SEALED_PASSWORD_PREFIX)
         );
-        let default = node.root.locate(Path::new(&hosts("_default")));
+        let default = node.root.rooted_path(Path::new(&hosts("_default")));
         assert_eq!(default.exists(), yaml.is_empty());
     }
     let listed = "registries: {b.example: {}}";
@@ -633,7 +637,7 @@ async fn the_next_pod_touches_only_the_files_that_change() {
     let named = "registries: {registry.example.org: {}}";
     node.expect("registries: {registry.example.org: {}, b.example: {}}", &[])
         .await;
-    let open = fs::File::open(node.root.locate(Path::new(HOSTS))).unwrap();
+    let open = fs::File::open(node.root.rooted_path(Path::new(HOSTS))).unwrap();
     node.expect(named, &[]).await;
     assert_eq!(open.metadata().unwrap().nlink(), 1);
     assert_eq!(node.root.entries(Path::new(CERTS)).unwrap().len(), 1);

@@ -57,7 +57,7 @@ async fn web_servers_with_files_are_left_out() {
     assert!(
         !stage
             .root
-            .locate(Path::new("/etc/containerd/certs.d/files.example"))
+            .rooted_path(Path::new("/etc/containerd/certs.d/files.example"))
             .exists()
     );
     // A host that is named explicitly must be a registry.

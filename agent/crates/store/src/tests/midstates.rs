@@ -67,7 +67,7 @@ async fn a_holder_keeps_them_and_does_without_damaged_ones() {
         let blob = store.find(&content.task).unwrap();
         assert_eq!(known(&blob).await, starts(&content)[lost..]);
         assert_eq!(drain(&mut blob.reader(0..u64::MAX)).await.0, content.bytes);
-        flip(&journal, journal::records_end(&content.geometry));
+        flip(&journal, journal::proof_records_end(&content.geometry));
     }
 }
 

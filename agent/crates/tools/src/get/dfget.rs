@@ -318,7 +318,9 @@ impl Dfget {
                     return terminal::print(&darter_common::version::version());
                 }
                 Some(DfgetCommand::Server { .. }) => {
-                    terminal::print_error("dfget serves no peers; the agent does: darter agent");
+                    terminal::print_to_stderr(
+                        "dfget serves no peers; the agent does: darter agent",
+                    );
                     return DfgetCode::ServerUnsupported.exit();
                 }
                 None => {}
@@ -331,7 +333,7 @@ impl Dfget {
             let state_dir = match state_directory(&self.options) {
                 Ok(state_dir) => state_dir,
                 Err(error) => {
-                    terminal::print_error(&error.to_string());
+                    terminal::print_to_stderr(&error.to_string());
                     return DfgetCode::NoHomeDirectory.exit();
                 }
             };
@@ -398,7 +400,7 @@ impl Dfget {
         meter: &TransferMeter,
     ) -> Result<(u64, u32), DfgetError> {
         for line in tls_option_warnings(&self.options) {
-            terminal::print_error(line);
+            terminal::print_to_stderr(line);
             log.write_line(Level::Warn, line);
         }
         let user_agent_suffix = if self.callsystem.is_empty() {

@@ -85,7 +85,7 @@ impl FileCounts {
             }
             Err(error) => {
                 self.failed += 1;
-                terminal::print_error(&format!("{}: {error}", redact(url)));
+                terminal::print_to_stderr(&format!("{}: {error}", redact(url)));
             }
         }
     }
@@ -149,7 +149,7 @@ pub(super) fn print_summary(
         Ok(Ok(())) => terminal::fail(&line),
         Ok(Err(error)) => terminal::fail(&format!("{error}\n{line}")),
         Err(Interruption::StopSignal) => {
-            terminal::print_error(&format!("stopped; run the same command to resume\n{line}"));
+            terminal::print_to_stderr(&format!("stopped; run the same command to resume\n{line}"));
             ExitCode::from(EXIT_STOPPED)
         }
         Err(timed_out) => terminal::fail(&format!("{timed_out}\n{line}")),

@@ -303,7 +303,7 @@ impl SourceUrl {
         };
         let mut user_hub = UserHub::from_environment().map_err(anyhow::Error::msg)?;
         if let Some(warning) = user_hub.switch_to_agent_hub(agent).await {
-            terminal::print_error(&warning);
+            terminal::print_to_stderr(&warning);
         }
         Self::from_model(model.clone(), &user_hub).map_err(anyhow::Error::msg)
     }

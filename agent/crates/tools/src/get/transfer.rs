@@ -411,8 +411,9 @@ fn has_signed_range(headers: &HeaderMap) -> bool {
 
 /// Returns whether a retry may succeed after this status.
 fn is_transient(status: StatusCode) -> bool {
-    // `is_outage` includes rate limits (429). The duration is the pause that the response asks for,
+    // The duration is the pause that the response asks for,
     // which does not affect the result.
     let error_class = ErrorClass::from_status(status.as_u16(), Duration::ZERO);
-    error_class.is_some_and(ErrorClass::is_outage) || status == StatusCode::REQUEST_TIMEOUT
+    error_class.is_some_and(ErrorClass::is_outage_or_rate_limit)
+        || status == StatusCode::REQUEST_TIMEOUT
 }

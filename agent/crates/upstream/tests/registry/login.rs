@@ -161,7 +161,7 @@ async fn a_redirect_from_another_host_gets_no_login_and_no_challenge() {
         };
         let probe = cache
             .upstream
-            .request_blob(&Method::GET, &origin, None)
+            .request_following_redirects(&Method::GET, &origin, None)
             .await;
         let response = probe.unwrap().response;
         assert_eq!(response.status(), status);

@@ -376,7 +376,11 @@ async fn a_registry_that_fetches_before_it_answers_is_waited_for() {
     // The client decides how long it waits for these too.
     assert_eq!(
         minutes(
-            time_until_timeout(&registry, upstream.request_blob(&Method::HEAD, &from, None)).await
+            time_until_timeout(
+                &registry,
+                upstream.request_following_redirects(&Method::HEAD, &from, None)
+            )
+            .await
         ),
         10
     );
@@ -485,7 +489,7 @@ async fn a_private_ca_is_trusted_where_it_is_configured_and_nowhere_else() {
     let error = fetch(&elsewhere, &right).await.unwrap_err();
     assert!(
         matches!(dial_error(&error), DialError::Untrusted { .. })
-            && !error.error_class().is_outage(),
+            && !error.error_class().is_outage_or_rate_limit(),
         "{error}"
     );
     let key = format!("registries.\"localhost:{}\".ca_file", right.address.port());
@@ -498,7 +502,8 @@ async fn a_private_ca_is_trusted_where_it_is_configured_and_nowhere_else() {
         .await
         .unwrap_err();
     assert!(
-        matches!(dial_error(&error), DialError::Tls { .. }) && !error.error_class().is_outage(),
+        matches!(dial_error(&error), DialError::Tls { .. })
+            && !error.error_class().is_outage_or_rate_limit(),
         "{error}"
     );
     assert!(wrong.seen().is_empty());
@@ -646,7 +651,7 @@ async fn a_check_with_the_source_ends_its_remembered_redirect() {
     let from = origin(&source.url("/latest"), &[]);
     for expected in ["/0", "/1"] {
         upstream
-            .request_blob(&Method::HEAD, &from, None)
+            .request_following_redirects(&Method::HEAD, &from, None)
             .await
             .unwrap();
         let body = upstream.fetch(&from, 0..2, 2).await.unwrap();

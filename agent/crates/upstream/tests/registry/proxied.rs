@@ -243,7 +243,7 @@ async fn proxy_errors_name_the_proxy_and_the_reason() {
         let error = fetch(&upstream, "https://registry.example.org/b")
             .await
             .unwrap_err();
-        assert!(error.error_class().is_outage(), "{error}");
+        assert!(error.error_class().is_outage_or_rate_limit(), "{error}");
         let DialError::Proxy { reason: actual, .. } = dial_error(&error) else {
             panic!("{error}")
         };

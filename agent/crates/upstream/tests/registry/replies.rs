@@ -86,7 +86,8 @@ async fn wrong_replies_are_classified() {
         let text = String::from_utf8_lossy(&wrong).into_owned();
         let error = fetched(wrong).await.unwrap_err();
         assert!(
-            error.to_string().starts_with(meaning) && !error.error_class().is_outage(),
+            error.to_string().starts_with(meaning)
+                && !error.error_class().is_outage_or_rate_limit(),
             "{text}: {error}"
         );
     }
@@ -112,7 +113,7 @@ async fn a_truncated_reply_is_an_error() {
             matches!(error, UpstreamError::HttpTransport { .. }),
             "{error}"
         );
-        assert!(error.error_class().is_outage());
+        assert!(error.error_class().is_outage_or_rate_limit());
     }
     // S26: an oversized head is not buffered.
     let endless = format!("HTTP/1.1 206 x\r\nx: {}\r\n\r\n", "y".repeat(1024 * 1024));
@@ -182,7 +183,7 @@ async fn a_refusal_is_the_registrys_own_answer() {
         let error = fetched(reply(status, &[challenge], b"{\"errors\":[]}"))
             .await
             .unwrap_err();
-        assert!(!error.error_class().is_outage());
+        assert!(!error.error_class().is_outage_or_rate_limit());
         let UpstreamError::Refused {
             response: answer,
             by_requested_server: true,
@@ -208,7 +209,8 @@ async fn a_refusal_is_the_registrys_own_answer() {
     for status in [500, 502, 504] {
         let error = fetched(reply(status, &[], b"")).await.unwrap_err();
         assert!(
-            matches!(error, UpstreamError::ServerErrorStatus(_)) && error.error_class().is_outage(),
+            matches!(error, UpstreamError::ServerErrorStatus(_))
+                && error.error_class().is_outage_or_rate_limit(),
             "{error}"
         );
     }

@@ -197,7 +197,7 @@ pub async fn check_resumption(
     // Only a range that reaches the end of the file may resume a download. It is `OpenEnded` if the
     // client has named no last byte. Otherwise it is `Closed` if it is long, or if the client is
     // known to resume that way. The rest are `ShortFinal`.
-    let is_refused = match Resumption::classify(intent, range, length, pulls.sizes()) {
+    let is_refused = match Resumption::classify(intent, range, length, pulls.size_thresholds()) {
         Some(Resumption::OpenEnded) => homes_refuse(Some(range.start)).await,
         // This may also be the last request of a new download that goes range by range.
         Some(Resumption::Closed) => homes_refuse(ONLY_IF_RECENT).await,

@@ -199,7 +199,8 @@ impl SegmentedFile {
         loop {
             let segment_offset = next_offset;
             let padded_length = bytes.len() as u64;
-            let is_last = padded_length < full_segment_length(segment_offset, self.pulls.sizes());
+            let is_last =
+                padded_length < full_segment_length(segment_offset, self.pulls.size_thresholds());
             if is_last && segment_offset < store_from {
                 // The file ends before `store_from`, so it is shorter than when the earlier
                 // segments were read.
@@ -238,7 +239,8 @@ impl SegmentedFile {
     /// Reads the segment at `offset` from `body`, and appends the padding byte.
     async fn read_segment(&self, body: &mut RangeBody, offset: u64) -> Result<Bytes, PullError> {
         let download = &self.download;
-        let unpadded_length = full_segment_length(offset, self.pulls.sizes()) as usize - 1;
+        let unpadded_length =
+            full_segment_length(offset, self.pulls.size_thresholds()) as usize - 1;
         let mut bytes = BytesMut::new();
         while bytes.len() < unpadded_length {
             download.bandwidth_limit.wait_for_capacity().await;
@@ -301,7 +303,7 @@ impl SegmentedFile {
         };
         let piece_count = pieces(*blob.geometry(), bytes).count() as u32;
         pulls
-            .store_pieces_until_complete(&blob, piece_count, bytes.clone())
+            .store_pieces_and_await_completion(&blob, piece_count, bytes.clone())
             .await?;
         pulls
             .reads

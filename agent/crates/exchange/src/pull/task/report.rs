@@ -15,7 +15,7 @@ use crate::pull::{audit, ended};
 
 impl PullIo {
     /// Announces in gossip how many quarters of the blob this node has, from 0 to 4.
-    pub(crate) fn announce(&self, geometry: Geometry, quarters: u8) {
+    pub(crate) fn gossip_progress(&self, geometry: Geometry, quarters: u8) {
         // The tasks that are slices of a file (its parts or segments) are not announced, because a
         // large file has thousands.
         let gossip = self.context().gossip.as_ref();
@@ -103,8 +103,10 @@ impl PullIo {
             let pulls = self.entry.pulls.clone();
             let task = self.id().task;
             // This is the greatest offset that a client can have reached in the unverified blob.
-            let resume_offset_max =
-                wrong_bytes::resume_offset_max(self.pull_handle().blob.geometry(), pulls.sizes());
+            let resume_offset_max = wrong_bytes::resume_offset_max(
+                self.pull_handle().blob.geometry(),
+                pulls.size_thresholds(),
+            );
             pulls
                 .integrity
                 .refuse_resume_up_to(task, resume_offset_max, event_context.now);

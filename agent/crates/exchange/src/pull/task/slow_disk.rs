@@ -44,7 +44,7 @@ impl PullIo {
             return;
         }
         let length = pull_handle.blob.geometry().length();
-        let sizes = pulls.sizes();
+        let sizes = pulls.size_thresholds();
         let pull_error = None;
         let name = self.snapshot(node, pull_error).name;
         // A reader that continues in parts needs room in the write buffer for its current part and

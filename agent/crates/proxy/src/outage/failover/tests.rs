@@ -164,7 +164,7 @@ impl Case {
             name: "app".to_owned(),
             when_registry_down: self.policy,
         };
-        let upstream = target(name, ProbeRole::Content);
+        let upstream = target(name, ProbeRole::ContactedServer);
         let mut info = RouteInfo::new(upstream, repository, OutageIdentity::NoCredentials);
         info.mutable_ref = self.is_tag.then(|| "latest".to_owned());
         if self.fallback.is_some() {
@@ -245,7 +245,7 @@ impl World {
     fn probe_for(&mut self, duration: Duration) {
         let end = self.now + duration;
         self.suspect(Suspicion {
-            upstream: target("own", ProbeRole::Content),
+            upstream: target("own", ProbeRole::ContactedServer),
             is_shown_to_operator: true,
             asks_members_to_probe: false,
         });

@@ -52,7 +52,10 @@ impl DfgetLog {
         let file = match LogFile::open(&path) {
             Ok(file) => Some(file),
             Err(error) => {
-                terminal::print_error(&format!("cannot open the log {}: {error}", path.display()));
+                terminal::print_to_stderr(&format!(
+                    "cannot open the log {}: {error}",
+                    path.display()
+                ));
                 None
             }
         };
