@@ -74,7 +74,7 @@ pub struct Node {
     id: NodeId,
     tuning: Tuning,
     /// This node's work as the home of tasks: the `Home` that answers calls, and state around it,
-    /// such as the searches. The method `home()` returns only that `Home`.
+    /// such as the searches. The method `own_home_state` returns only that `Home`.
     home: HomeRole,
     /// The running pulls, in the order in which they started.
     pulls: Vec<ActivePull>,

@@ -8,7 +8,7 @@
 //! A *pulse* is one round of the node's periodic checks. Pulses are `times::PULSE` apart, unless
 //! the node is idle.
 //!
-//! The field `Node::own_home_state` is a `HomeRole`. It has the searches and the delayed calls, and
+//! The field `Node::home` is a `HomeRole`. It has the searches and the delayed calls, and
 //! its own field `home` is the `Home`, which has a `Swarm` for each task.
 
 use std::time::Instant;
