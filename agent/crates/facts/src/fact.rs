@@ -242,6 +242,11 @@ impl Subject {
         Self::RealmOrBaselineOrManifestGet(format!("{MANIFEST_GET_PREFIX}{manifest}"))
     }
 
+    /// Returns whether this subject comes from [`Self::manifest_get`].
+    pub(crate) fn is_manifest_get(&self) -> bool {
+        matches!(self, Self::RealmOrBaselineOrManifestGet(text) if text.starts_with(MANIFEST_GET_PREFIX))
+    }
+
     /// Returns the subject of the same tag for the other kind of client, if this is a tag:
     /// [`Self::TagForNoIndexClients`] for [`Self::Tag`], and the reverse.
     pub(crate) fn same_tag_for_other_clients(&self) -> Option<Self> {

@@ -220,13 +220,19 @@ impl FactTable {
             // A scope's size is its number of facts, rounded down to a power of two.
             let largest_first = Reverse(facts.len().checked_ilog2());
             for (subject, fact) in facts {
-                let digest = content_digest((subject, fact));
+                // A block keeps every member from serving its manifest, and the members ask the
+                // scope's homes about it. So a block is needed even on a node that lacks the
+                // manifest.
+                let is_block = subject.is_manifest_get() && fact.is_withdrawn();
+                let digest = content_digest((subject, fact)).filter(|_| !is_block);
                 let is_needed = match digest {
+                    None if is_block => true,
                     Some(digest) => is_on_node(&digest),
                     None => is_server_scope || (fact.last_value.is_some() && has_content_on_node),
                 };
                 // A repository with manifests has images. Other repositories have files or models.
-                let is_needed_for_image = is_needed && (has_manifests || is_server_scope);
+                let is_needed_for_image =
+                    is_needed && (has_manifests || is_server_scope || is_block);
                 // A fact is about content if it has a digest or a saved response. Such facts are
                 // useless without the few others, such as grants, and so are evicted before those.
                 let is_contentless = digest.is_none() && fact.response().is_none();
@@ -648,6 +654,21 @@ mod tests {
             table.evict(|candidate| *candidate == digest(1), none_in_use);
             assert!(table.scopes().is_empty());
         }
+    }
+
+    #[test]
+    fn a_block_outlasts_the_facts_of_images_on_the_node() {
+        let mut table = FactTable::default();
+        let block = Subject::manifest_get(Digest::Sha256(hash(0)));
+        put(&mut table, "a", block.clone(), Fact::withdrawn(at(1)));
+        for digest in (1..10).map(|number| Digest::Sha256(hash(number))) {
+            let fact = Fact::confirmed(FactValue::Blob(digest, 1), at(2));
+            put(&mut table, "a", Subject::Manifest(digest), fact);
+        }
+        table.sizes.facts_bytes_max = table.bytes / 2;
+        table.evict(|digest| *digest != Digest::Sha256(hash(0)), none_in_use);
+        assert!(!table.is_over_limit());
+        assert!(table.get(&scope("a"), &block).is_some());
     }
 
     #[test]
