@@ -204,8 +204,8 @@ impl Downloader {
 
     /// Sets whether a slow run may be hedged, and whether the upstream may replace slow peers.
     /// Neither helps if the agent's own bandwidth limit is what makes the run or the peers slow.
-    pub fn set_may_replace_slow_sources(&mut self, may_replace_slow: bool) {
-        self.upstream_runs.may_replace_slow_sources = may_replace_slow;
+    pub fn set_has_no_bandwidth_limit(&mut self, has_no_bandwidth_limit: bool) {
+        self.upstream_runs.has_no_bandwidth_limit = has_no_bandwidth_limit;
     }
 
     /// Returns how many runs this node may open at this pull's upstream, in addition to the one

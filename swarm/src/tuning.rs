@@ -1,8 +1,8 @@
 //! The most influential policy parameters. Agents use [`Tuning::DEFAULT`], and the simulator varies
 //! them.
 //!
-//! Memory limits and values that other members rely on are constants next to the code that uses
-//! them.
+//! Memory limits, and most values that other members rely on, are constants next to the code that
+//! uses them.
 //!
 //! Several defaults are delays from the module `times`, which are chosen for their length and not
 //! for their name.

@@ -64,8 +64,9 @@ pub(super) struct UpstreamRuns {
     pub(super) advice: UpstreamAdvice,
     /// Measurements of the upstream that the node has yet to collect for its `advice`.
     pub(super) sample: UpstreamSample,
-    /// Whether slow runs may be hedged, and slow peers replaced by the upstream.
-    pub(super) may_replace_slow_sources: bool,
+    /// Whether the agent has no limit on its download rate. Only then may slow runs be hedged, and
+    /// slow peers replaced by the upstream.
+    pub(super) has_no_bandwidth_limit: bool,
     /// Whether the requests of the pull's current clients allow tail runs. A request whose headers
     /// the client has signed, as for S3, does not.
     may_fetch_tails: bool,
@@ -283,7 +284,7 @@ impl UpstreamRuns {
             all_pulls_runs_max: 1,
             advice: UpstreamAdvice::default(),
             sample: UpstreamSample::default(),
-            may_replace_slow_sources: true,
+            has_no_bandwidth_limit: true,
             may_fetch_tails: false,
             refuses_tails: false,
             usual_pieces_per_timeout: None,

@@ -57,7 +57,7 @@ impl Downloader {
         // A trial does not help if the agent's own bandwidth limit is what slows the peers. An
         // upstream that ignores ranges cannot serve a short run.
         let may_start = matches!(self.trial, TrialState::Idle)
-            && self.upstream_runs.may_replace_slow_sources
+            && self.upstream_runs.has_no_bandwidth_limit
             && self.upstream_runs.is_idle()
             && !self.upstream_runs.ignores_ranges()
             && !self.wants_only_some_pieces()

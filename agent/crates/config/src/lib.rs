@@ -93,7 +93,7 @@ const FILE_BYTES_MAX: u64 = 1024 * 1024;
 /// A complete, validated configuration.
 #[derive(Clone, Debug)]
 pub struct Config {
-    /// The node's name, cluster, address and role.
+    /// The node's name, cluster and address, and whether it is a seed.
     pub node: NodeConfig,
     /// The file with the cluster's secrets; `None` for an agent that joins no cluster.
     pub secret_file: Option<PathBuf>,

@@ -43,7 +43,7 @@ impl Downloader {
             // A healthy run also looks slow under the agent's own bandwidth limit, and just after
             // this node was frozen or starved of CPU. `may_judge_silence` is false in the latter
             // case.
-            let may_hedge = self.upstream_runs.may_replace_slow_sources
+            let may_hedge = self.upstream_runs.has_no_bandwidth_limit
                 && self.upstream_runs.retry_policy.may_request(now)
                 && self.may_judge_silence(now)
                 && self

@@ -60,7 +60,7 @@ impl Downloader {
         // waited too long for a neighbour to download it, which shows that the uplink is slow or
         // the neighbours are busy.
         let is_allowed = self.upstream_runs.may_fetch_tails
-            && self.upstream_runs.may_replace_slow_sources
+            && self.upstream_runs.has_no_bandwidth_limit
             && !self.upstream_runs.refuses_tails
             && self.readers.window_piece_count.is_none()
             && !self.wants_only_some_pieces()

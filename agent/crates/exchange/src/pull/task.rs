@@ -353,7 +353,7 @@ impl PullIo {
             downloader.set_may_fetch_tails(may_start_tail_runs);
             // Replacing slow peers or a slow run does not help if this node's own rate limit is
             // what makes them slow.
-            downloader.set_may_replace_slow_sources(!download.bandwidth_limit.is_set());
+            downloader.set_has_no_bandwidth_limit(!download.bandwidth_limit.is_set());
             // The reader of a large file may open `runs_ahead_max` runs for parts that its client
             // has not reached yet.
             download

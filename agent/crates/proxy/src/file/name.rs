@@ -8,7 +8,7 @@
 //! from the operator's `rules`, and a digest from a package index.
 //!
 //! Hints grant no access. Every hint that the agent uses, except the operator's filter, is part of
-//! the task name, so different values or a different URL lead to a different task.
+//! the task name, so different values lead to a different task.
 
 use darter_common::cache_control::CacheControl;
 use darter_common::headers::list_elements;

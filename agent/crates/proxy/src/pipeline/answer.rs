@@ -47,7 +47,7 @@ const STALE_LOG_INTERVAL: Duration = Duration::from_secs(10);
 /// evicted may be logged again within the interval.
 const LOGGED_NAMES_MAX: NonZeroUsize = NonZeroUsize::new(1024).unwrap();
 
-/// An outcome, and the request that has led to it.
+/// An outcome, and the request of the last attempt.
 pub(super) type RequestAndOutcome = (Arc<ClientRequest>, Outcome);
 
 /// Takes requests through the steps "describe" and "open".

@@ -44,8 +44,8 @@ const CHUNK_BYTES_MAX: usize = 1024 * 1024;
 /// encoded message, and the piece's bytes that follow the message), the control chunks queued
 /// before it, and `End`.
 const IO_SLICES_MAX: usize = 8;
-/// The most bytes of an abandoned stream that are read and discarded. Beyond this, the connection
-/// is closed instead.
+/// The most bytes of an abandoned stream that are read and discarded in one poll. Beyond this, the
+/// connection is closed instead.
 const DISCARD_BYTES_MAX: usize = 64 * 1024;
 
 const _: () = assert!(CHUNK_BYTES_MAX < 1 << KIND_SHIFT);

@@ -94,8 +94,9 @@ impl PullIo {
                 let serves_ranges = matches!(timeout(times::TIMEOUT, probe).await, Ok(Ok(_)));
                 if serves_ranges && should_share_parts {
                     // The readers leave a truncated blob at its first missing piece, so even the
-                    // stored pieces beyond that gap are fetched again, in parts. This delay gives
-                    // the neighbours a moment to fill the gaps.
+                    // stored pieces beyond that gap are fetched again, in parts. So the pull waits
+                    // a moment before it truncates the blob, and the neighbours can fill the gaps.
+                    // Meanwhile it stores no piece from the upstream, which could open new gaps.
                     pull_handle.blob.delay_upstream_writes_briefly().await;
                 }
                 if serves_ranges && pull_handle.blob.truncate() {
