@@ -202,8 +202,9 @@ impl Downloader {
         self.pieces_per_batch_min = batch::piece_count_min_for_part(&self.geometry, length);
     }
 
-    /// Sets whether a slow run may be hedged, and whether the upstream may replace slow peers.
-    /// Neither helps if the agent's own bandwidth limit is what makes the run or the peers slow.
+    /// Sets whether the agent is free of a limit on its download rate. Only then may a slow run be
+    /// hedged, and the upstream replace slow peers. Neither helps if the agent's own bandwidth
+    /// limit is what makes the run or the peers slow.
     pub fn set_has_no_bandwidth_limit(&mut self, has_no_bandwidth_limit: bool) {
         self.upstream_runs.has_no_bandwidth_limit = has_no_bandwidth_limit;
     }

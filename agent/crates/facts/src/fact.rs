@@ -114,14 +114,14 @@ pub fn credentials_key(secret: &[u8]) -> [u8; 32] {
 /// still find the grants that were stored under them. The key with the oldest time is forgotten
 /// first.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct UsedCredentialsKey {
+pub struct DatedCredentialsKey {
     pub(crate) key: [u8; 32],
     pub(crate) used_at: WallTime,
 }
 
-impl std::fmt::Debug for UsedCredentialsKey {
+impl std::fmt::Debug for DatedCredentialsKey {
     fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(formatter, "UsedCredentialsKey({:?})", self.used_at)
+        write!(formatter, "DatedCredentialsKey({:?})", self.used_at)
     }
 }
 

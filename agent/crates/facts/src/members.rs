@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize, Serializer};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
-use crate::fact::{FactReply, FactRequest, UsedCredentialsKey};
+use crate::fact::{DatedCredentialsKey, FactReply, FactRequest};
 use crate::filter::FactFilter;
 
 /// How long a member has to accept a stream.
@@ -35,7 +35,7 @@ pub enum MemberRequest {
     Probe(ProbeRequest),
     /// Gives the receiver the keys with which facts hash credentials. Each is derived from a secret
     /// of the cluster, so a new member cannot compute those of former secrets. See `store::keys`.
-    LoginKeys(Vec<UsedCredentialsKey>),
+    LoginKeys(Vec<DatedCredentialsKey>),
 }
 
 impl Serialize for MemberRequest {

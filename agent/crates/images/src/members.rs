@@ -14,7 +14,7 @@ use std::time::Duration;
 use darter_common::metrics::DownUpstream;
 use darter_exchange::gossip::Member;
 use darter_exchange::members;
-use darter_facts::fact::{FactRequest, UsedCredentialsKey};
+use darter_facts::fact::{DatedCredentialsKey, FactRequest};
 use darter_facts::filter::FactFilter;
 use darter_facts::members::{MemberClient, ProbeRequest};
 use darter_swarm::times;
@@ -93,7 +93,7 @@ pub(crate) enum ImageRequest {
     Probe(ProbeRequest),
     /// Gives the receiver the keys with which credentials were hashed under the cluster's former
     /// secrets (see `darter_facts::store::keys`). The reply is `true`.
-    LoginKeys(Vec<UsedCredentialsKey>),
+    LoginKeys(Vec<DatedCredentialsKey>),
     /// Requests the receiver's complete tasks. The reply is a `Some(Vec<Fingerprint>)` for each
     /// group of them, then `None`. A fingerprint is a short hash of a task's ID.
     ListTasks,

@@ -447,9 +447,9 @@ struct Hop {
     target: UpstreamTarget,
     /// Whether every hop so far has been on the requested server.
     by_requested_server: bool,
-    /// Whether a request for a manifest has been redirected to a URL whose path is not that of a
-    /// manifest. That URL may be a sign-in page, so a failure there does not count as an outage of
-    /// the registry.
+    /// Whether a request for a manifest has been redirected to a URL on another server whose path
+    /// is not that of a manifest. That URL may be a sign-in page, so a failure there does not count
+    /// as an outage of the registry.
     has_left_manifest_api: bool,
     /// Headers that are added once the chain leaves the requested server.
     storage_headers: HeaderMap,

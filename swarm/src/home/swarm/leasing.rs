@@ -183,11 +183,11 @@ impl LeaseRequest<'_> {
         is_task_full || is_member_full
     }
 
-    /// Returns the length of the longest run to grant. `free_piece_count` is the number of pieces
-    /// that have neither a holder nor a lease.
+    /// Returns the length of the longest run to grant. `free_piece_count` is an upper bound on the
+    /// number of pieces that have neither a holder nor a lease.
     fn piece_count_max(&self, free_piece_count: u32) -> u32 {
-        // A final request covers all that remains. No pieces are left for other members to fetch,
-        // because the upstream may stop accepting their requests too.
+        // The run of a final request is as long as possible. It leaves no pieces for other members
+        // to fetch, because the upstream may stop accepting their requests too.
         if self.is_final_request {
             return free_piece_count;
         }

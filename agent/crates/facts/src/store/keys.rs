@@ -29,7 +29,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
-use crate::fact::{UsedCredentialsKey, credentials_key};
+use crate::fact::{DatedCredentialsKey, credentials_key};
 use crate::members::{MemberClient, MemberRequest};
 use crate::saved;
 
@@ -67,7 +67,7 @@ pub struct KeysOutlastingRotation {
     own_key: [u8; 32],
     /// The key of the present secret comes first, and then the others, newest first. A key's age
     /// counts from `used_at`, a time at which some member has started with the key's secret.
-    credentials_keys: watch::Sender<Vec<UsedCredentialsKey>>,
+    credentials_keys: watch::Sender<Vec<DatedCredentialsKey>>,
     secrets: Vec<Redacted<Vec<u8>>>,
     /// `None` keeps the keys in memory only.
     directory: Option<PathBuf>,
@@ -100,7 +100,7 @@ impl KeysOutlastingRotation {
         // the future secret, which the rotation is about to introduce. Keys are passed on to other
         // members, and the future secret's key must not reach a member that has only the present
         // secret.
-        let present_key = secrets.first().map(|secret| UsedCredentialsKey {
+        let present_key = secrets.first().map(|secret| DatedCredentialsKey {
             key: credentials_key(secret.expose()),
             used_at: WallTime::now(),
         });
@@ -129,7 +129,7 @@ impl KeysOutlastingRotation {
 
     /// Adds the keys that are new to this node, and forgets the oldest beyond
     /// `CREDENTIALS_KEYS_MAX`.
-    pub fn learn(&self, keys: Vec<UsedCredentialsKey>) {
+    pub fn learn(&self, keys: Vec<DatedCredentialsKey>) {
         self.credentials_keys.send_if_modified(|known_keys| {
             let before = known_keys.clone();
             // One key more than the maximum is taken, because `Self::open` passes the key of the
@@ -169,7 +169,7 @@ impl KeysOutlastingRotation {
         }
     }
 
-    fn is_of_present_secret(&self, candidate: &UsedCredentialsKey) -> bool {
+    fn is_of_present_secret(&self, candidate: &DatedCredentialsKey) -> bool {
         self.secrets
             .first()
             .map(|secret| credentials_key(secret.expose()))
@@ -191,7 +191,7 @@ impl KeysOutlastingRotation {
 }
 
 /// Sends `keys` to each follower until it has acknowledged them. Never returns.
-async fn inform_followers(members: &MemberClient, keys: Vec<UsedCredentialsKey>) {
+async fn inform_followers(members: &MemberClient, keys: Vec<DatedCredentialsKey>) {
     let mut informed = BTreeSet::new();
     loop {
         let current_followers = members
@@ -239,13 +239,13 @@ fn warn_if_unsaved(result: std::io::Result<()>) {
     }
 }
 
-fn seal(secret: &Redacted<Vec<u8>>, keys: &[UsedCredentialsKey]) -> Option<SealedKeys> {
+fn seal(secret: &Redacted<Vec<u8>>, keys: &[DatedCredentialsKey]) -> Option<SealedKeys> {
     let mut buffer = postcard::to_stdvec(keys).ok()?;
     let nonce = file_key(secret)?.seal_in_place_append_tag(Aad::empty(), &mut buffer);
     Some((*nonce.ok()?.as_ref(), buffer))
 }
 
-fn unseal(secret: &Redacted<Vec<u8>>, sealed: &SealedKeys) -> Option<Vec<UsedCredentialsKey>> {
+fn unseal(secret: &Redacted<Vec<u8>>, sealed: &SealedKeys) -> Option<Vec<DatedCredentialsKey>> {
     let (nonce, mut ciphertext) = sealed.clone();
     let nonce = Nonce::assume_unique_for_key(nonce);
     let plaintext = file_key(secret)?.open_in_place(nonce, Aad::empty(), &mut ciphertext);
