@@ -175,7 +175,7 @@ async fn start_as_successor(
             // The first attempt has already logged the warning below.
             Err(_) if has_waited => {}
             Err(problems) => {
-                // A process of the same user has the ports. It is probably an agent that does not
+                // No other user has the ports. They probably belong to an agent that does not
                 // listen for a successor, and will free the ports when it stops.
                 let taken = problems.to_string().replace('\n', "; ");
                 tracing::warn!(

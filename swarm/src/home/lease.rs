@@ -226,7 +226,7 @@ impl Leases {
     /// Records that the upstream has asked for a pause. The task's limit on concurrent runs is then
     /// not raised, even if more runs have been faster. If the task has only one member, that member
     /// reduces its runs by itself (`concurrency`).
-    pub fn stop_raising_run_limit(&mut self) {
+    pub fn stop_raising_concurrency(&mut self) {
         self.was_pause_requested = true;
     }
 

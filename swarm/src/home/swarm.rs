@@ -30,7 +30,7 @@ use rand::{Rng, RngExt as _};
 
 use self::blame::Complaint;
 use self::bridge::OtherHomes;
-use self::zones::{ZoneRequest, Zones};
+use self::zones::{RequestWithZone, Zones};
 use super::introductions::{Introductions, Zone};
 use super::lease::Leases;
 use super::pause::Pauses;
@@ -274,7 +274,7 @@ impl Swarm {
     }
 
     /// Grants leases for runs that `node` is already fetching, up to the first piece that another
-    /// member fetches or holds.
+    /// member fetches, or that any member holds.
     fn lease_runs_in_progress(
         &mut self,
         node: NodeId,
@@ -355,26 +355,27 @@ impl Swarm {
             member.may_pull_partially =
                 Mark::Only.is_on(&request.lacking) || Mark::Last.is_on(&request.lacking);
         }
-        // This is `None` if all members of the task share a zone.
-        let zone_request = self.zone_request(from, request, &hidden_members, now);
+        // This adds the pieces that the caller can get within its zone. It is `None` if all members
+        // of the task share a zone.
+        let request_with_zone = self.request_with_zone(from, request, &hidden_members, now);
         // A member that is alone in its zone is told once that another zone pulls the task. That
         // notice names a member of the other zone, with an empty range of pieces.
-        if let Some(zone_request) = &zone_request
-            && let Some(notice) = self.announce_other_zones(zone_request)
+        if let Some(request_with_zone) = &request_with_zone
+            && let Some(notice) = self.announce_other_zones(request_with_zone)
         {
             return Ok(PullPieceResponse::Pieces(notice));
         }
         // A member whose neighbours are slow first tries a holder in another zone, before it gets
         // an upstream trial.
-        if let Some(zone_request) = &zone_request
-            && let Some(source) = self.escape_slow_zone(zone_request, rng)
+        if let Some(request_with_zone) = &request_with_zone
+            && let Some(source) = self.escape_slow_zone(request_with_zone, rng)
         {
             return Ok(PullPieceResponse::Pieces(vec![source]));
         }
         let mut sources = self.pick_holders(
             from,
             request,
-            zone_request.as_ref(),
+            request_with_zone.as_ref(),
             &hidden_members,
             now,
             rng,
@@ -422,18 +423,20 @@ impl Swarm {
             }
             return Ok(PullPieceResponse::Lease(lease));
         }
-        if let Some(zone_request) = &zone_request {
-            sources.extend(self.assign_imports(zone_request, rng));
+        if let Some(request_with_zone) = &request_with_zone {
+            sources.extend(self.assign_imports(request_with_zone, rng));
         }
         if !sources.is_empty() {
             return Ok(PullPieceResponse::Pieces(sources));
         }
         // The member is not told of the registry's pause if other zones have pieces for its zone. A
         // long pause would make the member give up, although its zone is about to get those pieces.
-        let awaits_imports = |zone_request: &ZoneRequest<'_>| {
-            !self.pieces_only_in_other_zones(zone_request).is_empty()
+        let awaits_imports = |request_with_zone: &RequestWithZone<'_>| {
+            !self
+                .pieces_only_in_other_zones(request_with_zone)
+                .is_empty()
         };
-        let pause = pause.filter(|_| !zone_request.as_ref().is_some_and(awaits_imports));
+        let pause = pause.filter(|_| !request_with_zone.as_ref().is_some_and(awaits_imports));
         let retry_after = self
             .retry_after(now)
             .max(pause.map_or(Duration::ZERO, |pause| pause.left));
@@ -478,7 +481,7 @@ impl Swarm {
                     "the registry asked for a backoff"
                 );
                 self.pauses.record_pause(from, pause, now);
-                self.leases.stop_raising_run_limit();
+                self.leases.stop_raising_concurrency();
             }
             // A pause in a report that does not release the lease means that the registry is
             // preparing: it has not begun its response. Other members then wait too, unless a piece

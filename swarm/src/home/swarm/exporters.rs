@@ -11,7 +11,7 @@ use rand::Rng;
 use rand::seq::IteratorRandom as _;
 
 use super::Swarm;
-use super::zones::ZoneRequest;
+use super::zones::RequestWithZone;
 use crate::home::introductions::Zone;
 
 /// Limit on the concurrent imports of a piece, per member that has it. Further zones wait for more
@@ -23,7 +23,7 @@ pub(super) struct Exporters<'a> {
     /// The home's state for the task.
     swarm: &'a Swarm,
     /// The `PullPiece` call. Its `zone` is that of the caller.
-    call: &'a ZoneRequest<'a>,
+    call: &'a RequestWithZone<'a>,
     /// The possible exporters, each with the pieces that it has.
     holders: Vec<(NodeId, &'a Bitmap)>,
     /// Set while the holders of the whole blob are spared.
@@ -43,7 +43,7 @@ impl<'a> Exporters<'a> {
     /// Finds the members of other zones that have any of `wanted`. It leaves out the *distrusted*
     /// members: those that the caller has complained about, and those that the home has banned (see
     /// `blame`). This iterates over all members.
-    pub(super) fn find(swarm: &'a Swarm, call: &'a ZoneRequest<'a>, wanted: &Bitmap) -> Self {
+    pub(super) fn find(swarm: &'a Swarm, call: &'a RequestWithZone<'a>, wanted: &Bitmap) -> Self {
         let mut holders = Vec::new();
         // One entry for each of the `holders` that has the whole blob, so a zone may repeat.
         let mut zones_of_complete_holders = Vec::new();
@@ -139,7 +139,7 @@ impl<'a> Exporters<'a> {
 }
 
 /// Whether a member of `zone` is pulling every piece that it lacks.
-fn is_pulling_in(swarm: &Swarm, zone: Zone, call: &ZoneRequest<'_>) -> bool {
+fn is_pulling_in(swarm: &Swarm, zone: Zone, call: &RequestWithZone<'_>) -> bool {
     let mut members = swarm
         .zones
         .members(zone)

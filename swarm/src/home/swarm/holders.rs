@@ -7,7 +7,7 @@ use std::time::Instant;
 use darter_tracker::{NodeId, PieceIndex, PieceRange, PieceSource, PullPieceRequest};
 use rand::{Rng, RngExt as _};
 
-use super::zones::ZoneRequest;
+use super::zones::RequestWithZone;
 use super::{MemberState, Swarm};
 use crate::home::introductions::DEGREE_MAX;
 
@@ -35,13 +35,14 @@ impl Swarm {
     }
 
     /// Picks holders for the pieces that `requester` lacks, at random to spread the load.
-    /// Consecutive pieces get the same holder as long as it has them. `zone_request` is set if the
-    /// task's members are in several zones. Only the holders in the requester's zone count then.
+    /// Consecutive pieces get the same holder as long as it has them. `request_with_zone` is set if
+    /// the task's members are in several zones. Only the holders in the requester's zone count
+    /// then.
     pub(super) fn pick_holders(
         &self,
         requester: NodeId,
         request: &PullPieceRequest,
-        zone_request: Option<&ZoneRequest<'_>>,
+        request_with_zone: Option<&RequestWithZone<'_>>,
         distrusted: &BTreeSet<NodeId>,
         now: Instant,
         rng: &mut impl Rng,
@@ -78,8 +79,9 @@ impl Swarm {
             let usable_holder_count = self.usable_holder_count(piece, distrusted);
             if usable_holder_count == 0
                 || self.has_piece(requester, piece)
-                || zone_request
-                    .is_some_and(|zone_request| !zone_request.available_in_zone.contains(piece))
+                || request_with_zone.is_some_and(|request_with_zone| {
+                    !request_with_zone.available_in_zone.contains(piece)
+                })
                 || (request.urgent != Some(piece) && is_spreading(piece))
             {
                 continue;
@@ -95,8 +97,8 @@ impl Swarm {
                 break;
             }
             let has_piece_in_zone = |member: &MemberState| {
-                let is_same_zone =
-                    zone_request.is_none_or(|zone_request| zone_request.zone == member.zone);
+                let is_same_zone = request_with_zone
+                    .is_none_or(|request_with_zone| request_with_zone.zone == member.zone);
                 let member_pieces = member.have.as_ref();
                 is_same_zone && member_pieces.is_some_and(|pieces| pieces.contains(piece))
             };

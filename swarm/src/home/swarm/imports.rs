@@ -24,7 +24,7 @@ use rand::Rng;
 use super::Swarm;
 use super::exporters::Exporters;
 use super::holders::NAMED_HOLDERS_MAX;
-use super::zones::{Import, ZoneRequest, ZoneState};
+use super::zones::{Import, RequestWithZone, ZoneState};
 use crate::task::upstream_trial;
 use crate::{batch, import_mark, times};
 
@@ -80,13 +80,13 @@ impl Swarm {
     /// Combines the request of the caller `from` with the pieces that this caller has, or can get
     /// within its zone. Returns `None` if all members share a zone, or if the caller is not a
     /// member of this swarm.
-    pub(super) fn zone_request<'a>(
+    pub(super) fn request_with_zone<'a>(
         &self,
         from: NodeId,
         request: &'a PullPieceRequest,
         distrusted: &'a BTreeSet<NodeId>,
         now: Instant,
-    ) -> Option<ZoneRequest<'a>> {
+    ) -> Option<RequestWithZone<'a>> {
         if self.zones.count() <= 1 {
             return None;
         }
@@ -106,7 +106,7 @@ impl Swarm {
         if let Some(have) = &caller.have {
             available_in_zone.add_all(have);
         }
-        Some(ZoneRequest {
+        Some(RequestWithZone {
             from,
             request,
             distrusted,
@@ -117,7 +117,7 @@ impl Swarm {
     }
 
     /// Returns the pieces that the caller can get only from other zones.
-    pub(super) fn pieces_only_in_other_zones(&self, call: &ZoneRequest<'_>) -> Bitmap {
+    pub(super) fn pieces_only_in_other_zones(&self, call: &RequestWithZone<'_>) -> Bitmap {
         // `Bitmap::pieces` is the number of the blob's pieces, whether they are in the set or not.
         let mut only_in_other_zones = Bitmap::new(call.available_in_zone.pieces());
         for piece in call.available_in_zone.missing() {
@@ -131,7 +131,7 @@ impl Swarm {
     /// Assigns further imports to the caller, and returns their pieces with their exporters.
     pub(super) fn assign_imports(
         &mut self,
-        call: &ZoneRequest<'_>,
+        call: &RequestWithZone<'_>,
         rng: &mut impl Rng,
     ) -> Vec<PieceSource> {
         let mut unassigned = self.pieces_only_in_other_zones(call);
@@ -202,7 +202,7 @@ impl Swarm {
     /// Records the caller as the importer of `sources`.
     fn record_assignments(
         &mut self,
-        call: &ZoneRequest<'_>,
+        call: &RequestWithZone<'_>,
         sources: &[PieceSource],
         is_zone_starved: bool,
     ) {
@@ -236,7 +236,7 @@ impl Swarm {
     /// if the upstream fails.
     pub(super) fn announce_other_zones(
         &mut self,
-        call: &ZoneRequest<'_>,
+        call: &RequestWithZone<'_>,
     ) -> Option<Vec<PieceSource>> {
         let is_alone = self.zones.members(call.zone).nth(1).is_none();
         if !is_alone || self.members.get(&call.from)?.knows_of_other_zones {
@@ -256,7 +256,7 @@ impl Swarm {
     /// (`import_mark`), so the caller may download any piece from that holder.
     pub(super) fn escape_slow_zone(
         &mut self,
-        call: &ZoneRequest<'_>,
+        call: &RequestWithZone<'_>,
         rng: &mut impl Rng,
     ) -> Option<PieceSource> {
         // A request for a trial is a flag and a run at the end of `lacking`.
@@ -288,7 +288,7 @@ impl Swarm {
 
 /// Sums up the imports of the caller's zone. Drops those that have failed, and the caller's own
 /// that have arrived.
-fn update_imports(zone: &mut ZoneState, call: &ZoneRequest<'_>) -> ImportStatus {
+fn update_imports(zone: &mut ZoneState, call: &RequestWithZone<'_>) -> ImportStatus {
     let mut status = ImportStatus {
         was_recently_starved: zone
             .reader_starved_at

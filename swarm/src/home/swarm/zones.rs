@@ -43,7 +43,7 @@ pub(super) struct Import {
 
 /// A member's `PullPiece` call to the home, with the pieces that the caller can get without leaving
 /// its zone.
-pub(super) struct ZoneRequest<'a> {
+pub(super) struct RequestWithZone<'a> {
     /// The caller.
     pub(super) from: NodeId,
     pub(super) request: &'a PullPieceRequest,

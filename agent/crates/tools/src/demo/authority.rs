@@ -27,7 +27,7 @@ pub enum AuthorityError {
     Tls(#[from] rustls::Error),
 }
 
-/// A certificate authority that is restricted to a few hosts.
+/// A certificate authority for a few hosts.
 pub struct CertificateAuthority {
     issuer: Issuer<'static, KeyPair>,
     certificate: CertificateDer<'static>,
@@ -36,8 +36,9 @@ pub struct CertificateAuthority {
 }
 
 impl CertificateAuthority {
-    /// Creates an authority with the common name `name`. A critical name constraint restricts it to
-    /// `hosts`, which are host names or IP addresses without ports.
+    /// Creates an authority with the common name `name`. Its critical name constraint lists
+    /// `hosts`, which are host names or IP addresses without ports. The constraint admits
+    /// subdomains, and applies only to the types of name that it lists.
     ///
     /// # Errors
     /// Fails if a host is not ASCII.
