@@ -138,9 +138,9 @@ impl ManifestType {
     }
 }
 
-/// The manifest that a tag resolves to.
+/// What a registry says about a manifest, whether it was requested by tag or by digest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ResolvedTag {
+pub struct ManifestInfo {
     /// The manifest's digest.
     pub digest: Digest,
     /// Its media type.
@@ -155,7 +155,7 @@ pub enum TagAnswer {
     /// The tag is cached.
     Resolved {
         /// The manifest that the tag resolves to.
-        manifest: ResolvedTag,
+        manifest: ManifestInfo,
         /// The time since the registry was asked.
         age: Duration,
     },
@@ -176,7 +176,7 @@ pub enum TagUpdate {
         /// The media types of the request.
         accepts: AcceptHash,
         /// The manifest that the tag resolves to.
-        manifest: ResolvedTag,
+        manifest: ManifestInfo,
         /// The time since the registry was asked.
         age: Duration,
     },
@@ -216,7 +216,7 @@ struct TagVariant {
 
 #[derive(Debug)]
 struct CachedManifest {
-    resolved: ResolvedTag,
+    resolved: ManifestInfo,
     reported_at: Instant,
     /// The age of the result at `reported_at`.
     age: Duration,
@@ -302,7 +302,7 @@ impl TagCache {
         accepts: AcceptHash,
         max_age: Duration,
         now: Instant,
-    ) -> Option<(ResolvedTag, Duration)> {
+    ) -> Option<(ManifestInfo, Duration)> {
         self.tags
             .peek(&tag)?
             .variants
@@ -393,7 +393,7 @@ impl CachedManifest {
             .saturating_add(now.saturating_duration_since(self.reported_at))
     }
 
-    fn if_fresh(&self, max_age: Duration, now: Instant) -> Option<(ResolvedTag, Duration)> {
+    fn if_fresh(&self, max_age: Duration, now: Instant) -> Option<(ManifestInfo, Duration)> {
         let age = self.age(now);
         (age < max_age.min(TAG_TTL_MAX)).then_some((self.resolved, age))
     }

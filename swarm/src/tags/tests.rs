@@ -20,8 +20,8 @@ fn accepts(number: u8) -> AcceptHash {
     AcceptHash::new([number.to_string().as_str()])
 }
 
-fn manifest(byte: u8) -> ResolvedTag {
-    ResolvedTag {
+fn manifest(byte: u8) -> ManifestInfo {
+    ManifestInfo {
         digest: Digest::Sha256([byte; 32]),
         media_type: ManifestType::OciImage,
         length: 7,
@@ -248,7 +248,7 @@ fn invalid_results_are_not_cached() {
     home.tell(1, means(1, TAG_TTL_MAX));
     home.tell(1, means(1, Duration::MAX));
     for length in [0, MANIFEST_LENGTH_MAX + 1, u64::MAX] {
-        let manifest = ResolvedTag {
+        let manifest = ManifestInfo {
             length,
             ..manifest(1)
         };

@@ -412,8 +412,9 @@ pub(super) const KEYS: &[KeyDefinition] = &[
     nested(
         "endpoints.s3_hosts",
         "[]",
-        "S3 hosts for programs that name them with http:// and have the agent as HTTP_PROXY, as AWS \
-         requires: host, host:port or *.suffix. The agent continues with TLS.",
+        "S3 hosts that accept only requests signed for their own name, as AWS does: host, host:port \
+         or *.suffix. Programs use an http:// URL, with the agent as HTTP_PROXY. The agent connects \
+         to the host with TLS.",
         &["[\"s3.eu-central-1.amazonaws.com\", \"*.s3.eu-central-1.amazonaws.com\"]"],
     ),
     nested(
@@ -526,9 +527,9 @@ pub(super) const KEYS: &[KeyDefinition] = &[
         "null",
         "How long credentials still give access in an outage after the registry last accepted \
          them, at most a year. null: without a limit for the images that they have pulled, and 24h \
-         for the rest of their repositories and for models. That access ends when the registry \
-         refuses them on any node. 0s: no access is recorded for credentials, and only public \
-         images are served under seen.",
+         for other images in the same repositories and for models. That access ends when the \
+         registry refuses them on any node. 0s: no access is recorded for credentials, and only \
+         public images are served under seen.",
     ),
     scalar(
         "tag_ttl",

@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use darter_common::clock::WallTime;
-use darter_swarm::tags::ResolvedTag;
+use darter_swarm::tags::ManifestInfo;
 use darter_tracker::Digest;
 use serde::{Deserialize, Serialize};
 
@@ -307,7 +307,7 @@ pub enum FactValue {
     /// The subject is true until this time.
     Until(WallTime),
     /// A manifest's digest, media type and length. The subject need not be a tag.
-    Manifest(ResolvedTag),
+    Manifest(ManifestInfo),
     /// A blob and its length.
     Blob(Digest, u64),
     /// A text whose meaning depends on the subject, such as a repository's name, a commit,
@@ -322,7 +322,7 @@ impl FactValue {
     #[must_use]
     pub fn digest(&self) -> Option<Digest> {
         match self {
-            Self::Manifest(ResolvedTag { digest, .. }) | Self::Blob(digest, _) => Some(*digest),
+            Self::Manifest(ManifestInfo { digest, .. }) | Self::Blob(digest, _) => Some(*digest),
             Self::Response(response) => response.digest,
             Self::Yes | Self::Until(_) | Self::Text(_) => None,
         }
@@ -396,7 +396,7 @@ impl Fact {
 
     /// Returns the value, if it is a manifest and has not been withdrawn.
     #[must_use]
-    pub fn manifest(&self) -> Option<ResolvedTag> {
+    pub fn manifest(&self) -> Option<ManifestInfo> {
         match self.value()? {
             FactValue::Manifest(resolved) => Some(*resolved),
             _ => None,

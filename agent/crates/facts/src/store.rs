@@ -26,7 +26,7 @@ use darter_common::lock::lock;
 use darter_common::sizes::Sizes;
 use darter_exchange::gossip::Member;
 use darter_store::SavedFile;
-use darter_swarm::tags::ResolvedTag;
+use darter_swarm::tags::ManifestInfo;
 use darter_tracker::{Digest, NodeId};
 use futures_util::StreamExt as _;
 use futures_util::future::join_all;
@@ -90,7 +90,7 @@ pub struct FactStore {
     unpublished: Mutex<BTreeMap<Scope, BTreeMap<Subject, FactChange>>>,
     has_unpublished: Notify,
     /// Announces manifests to the subscribers of [`Self::subscribe_to_served_manifests`].
-    served_manifests: broadcast::Sender<(Scope, ResolvedTag)>,
+    served_manifests: broadcast::Sender<(Scope, ManifestInfo)>,
     /// The queue to the agent's successor, once a hot restart has begun. It carries, in encoded
     /// form, the facts that this agent learns *first-hand*: by recording them itself, and not from
     /// another member's store.
@@ -238,7 +238,7 @@ impl FactStore {
 
     /// Subscribes to the manifests, other than indexes, that registries serve to this node's
     /// clients.
-    pub fn subscribe_to_served_manifests(&self) -> broadcast::Receiver<(Scope, ResolvedTag)> {
+    pub fn subscribe_to_served_manifests(&self) -> broadcast::Receiver<(Scope, ManifestInfo)> {
         self.served_manifests.subscribe()
     }
 

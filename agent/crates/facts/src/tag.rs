@@ -7,7 +7,7 @@
 //! *no-index fact*. Docker's type of index is the *manifest list*.
 
 use darter_common::clock::WallTime;
-use darter_swarm::tags::{ManifestType, ResolvedTag};
+use darter_swarm::tags::{ManifestInfo, ManifestType};
 
 use crate::access::NotServed;
 use crate::fact::Fact;
@@ -24,7 +24,7 @@ pub fn resolve_tag(
     index_fact: &Fact,
     no_index_fact: &Fact,
     accepts_index_for: impl FnOnce(ManifestType) -> bool,
-) -> Result<(ResolvedTag, WallTime), NotServed> {
+) -> Result<(ManifestInfo, WallTime), NotServed> {
     let is_no_index_newer = no_index_fact.confirmed_at > index_fact.confirmed_at;
     let newer_fact = if is_no_index_newer {
         no_index_fact
@@ -66,7 +66,7 @@ mod tests {
     }
 
     fn served(media_type: ManifestType, seconds: u64) -> Fact {
-        let manifest = ResolvedTag {
+        let manifest = ManifestInfo {
             digest: Digest::Sha256([0; 32]),
             media_type,
             length: 1,

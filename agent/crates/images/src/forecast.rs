@@ -452,7 +452,7 @@ fn resolve_tag_for_runtime(
 
 #[cfg(test)]
 mod tests {
-    use darter_swarm::tags::{ManifestType, ResolvedTag};
+    use darter_swarm::tags::{ManifestInfo, ManifestType};
 
     use super::*;
 
@@ -494,7 +494,7 @@ mod tests {
         };
         let at = |seconds| WallTime::default().plus(Duration::from_secs(seconds));
         let confirm = |digest, media_type, seconds| {
-            let value = FactValue::Manifest(ResolvedTag {
+            let value = FactValue::Manifest(ManifestInfo {
                 digest,
                 media_type,
                 length: 1,

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::time::SystemTime;
 
 pub use darter_common::image::{ImageName, NameError};
-use darter_swarm::tags::{ManifestType, ResolvedTag};
+use darter_swarm::tags::{ManifestInfo, ManifestType};
 use darter_tracker::{Digest, TaskId};
 use serde::{Deserialize, Serialize};
 
@@ -35,8 +35,8 @@ impl ContentDescriptor {
 
     /// Returns this content as the target of a tag, if it is a manifest.
     #[must_use]
-    pub fn to_resolved_tag(&self) -> Option<ResolvedTag> {
-        Some(ResolvedTag {
+    pub fn to_manifest_info(&self) -> Option<ManifestInfo> {
+        Some(ManifestInfo {
             digest: self.digest,
             media_type: self.manifest_type?,
             length: self.length,
@@ -44,8 +44,8 @@ impl ContentDescriptor {
     }
 }
 
-impl From<ResolvedTag> for ContentDescriptor {
-    fn from(resolved: ResolvedTag) -> Self {
+impl From<ManifestInfo> for ContentDescriptor {
+    fn from(resolved: ManifestInfo) -> Self {
         Self {
             digest: resolved.digest,
             length: resolved.length,

@@ -210,7 +210,7 @@ mod tests {
             for (subject, value) in [
                 (
                     Subject::Manifest(manifest.digest),
-                    FactValue::Manifest(manifest.to_resolved_tag().unwrap()),
+                    FactValue::Manifest(manifest.to_manifest_info().unwrap()),
                 ),
                 (
                     Subject::Blob(layer.digest),

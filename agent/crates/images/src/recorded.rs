@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use darter_exchange::gossip::Member;
 use darter_facts::fact::{FactValue, Scope, Subject};
 use darter_facts::store::{FactStore, trusted_image_repository};
-use darter_swarm::tags::ResolvedTag;
+use darter_swarm::tags::ManifestInfo;
 use darter_tracker::Digest;
 
 use crate::image::{ContentDescriptor, Image, ImageName};
@@ -89,16 +89,16 @@ pub(crate) fn record_shared_image(fact_store: &FactStore, image: &Image) {
     );
     for item in &image.contents {
         let digest = item.digest;
-        // A `ResolvedTag` describes a manifest, whether or not a tag names it.
-        match item.to_resolved_tag() {
+        // A `ManifestInfo` describes a manifest, whether or not a tag names it.
+        match item.to_manifest_info() {
             Some(resolved) => record(Subject::Manifest(digest), FactValue::Manifest(resolved)),
             None => record(Subject::Blob(digest), FactValue::Blob(digest, item.length)),
         }
     }
-    let root_manifest: Option<ResolvedTag> = image
+    let root_manifest: Option<ManifestInfo> = image
         .contents
         .first()
-        .and_then(ContentDescriptor::to_resolved_tag);
+        .and_then(ContentDescriptor::to_manifest_info);
     if let Some((tag, manifest)) = image.name.tag().zip(root_manifest) {
         record(Subject::Tag(tag.to_owned()), FactValue::Manifest(manifest));
     }

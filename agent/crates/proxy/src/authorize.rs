@@ -13,7 +13,8 @@
 //! | `principal` | a *principal*: a client, as the credentials of one request identify it |
 //! | `query` | the question of an access check (`AccessQuery`), and its result; an *item* is a blob or a manifest |
 //! | `check`, `headers` | send the request of a check; build and read the headers that describe the content |
-//! | `grant_cache` | the bounded cache in which grants are kept |
+//! | `access_cache` | the cached grants and refusals of registries, which it stores in a `grant_cache` |
+//! | `grant_cache` | a generic bounded cache, which the adapters for files and the hub use too |
 //! | `files`, `destination` | let one check cover a file's short ranges; identify where a file's redirects lead |
 //! | `issued` | the tokens that clients have fetched through the agent |
 //! | `grantee_names` | hashes credentials into the names under which facts store their grants |
@@ -44,7 +45,7 @@ use darter_config::Redacted;
 use darter_facts::FactStore;
 use darter_facts::fact::{FactValue, MANIFESTS_ONLY_CLASS, SignInScheme, Subject};
 use darter_images::manifest::{Descriptor, ImageManifest};
-use darter_swarm::tags::ResolvedTag;
+use darter_swarm::tags::ManifestInfo;
 use darter_tracker::Digest;
 use darter_upstream::{Credentials, Upstream, UpstreamRequest};
 use futures_util::future::join_all;
@@ -299,10 +300,10 @@ impl Authorizer {
             self.cache()
                 .record_confirmed_length(repository, digest, length);
             FactValue::Blob(digest, length)
-        } else if let Some(resolved_tag) = described_manifest(digest, length, response_headers)
+        } else if let Some(manifest_info) = described_manifest(digest, length, response_headers)
             && !self.is_known_as_blocked(repository, digest)
         {
-            FactValue::Manifest(resolved_tag)
+            FactValue::Manifest(manifest_info)
         } else {
             return;
         };
@@ -443,13 +444,13 @@ impl Authorizer {
     }
 
     /// Records the registry's response about a manifest, and grants the client that manifest for a
-    /// minute. Call this only for the registry's own 200 response to a HEAD or GET whose URL has no
-    /// query.
+    /// minute. Call this only if the registry has sent this node or a peer a 200 response to a HEAD
+    /// or GET whose URL has no query.
     pub(crate) fn record_manifest_head(
         &self,
         repository: &Repository,
         request: &UpstreamRequest,
-        ResolvedTag { digest, length, .. }: ResolvedTag,
+        ManifestInfo { digest, length, .. }: ManifestInfo,
         response_headers: &HeaderMap,
         requested_at: Instant,
     ) {
@@ -472,21 +473,21 @@ impl Authorizer {
         &self,
         repository: &Repository,
         request: &UpstreamRequest,
-        resolved_tag: ResolvedTag,
+        manifest_info: ManifestInfo,
         response_headers: &HeaderMap,
         requested_at: Instant,
     ) {
-        let ResolvedTag { digest, length, .. } = resolved_tag;
+        let ManifestInfo { digest, length, .. } = manifest_info;
         self.outage_grants.record(
             repository,
             Subject::manifest_get(digest),
-            FactValue::Manifest(resolved_tag),
+            FactValue::Manifest(manifest_info),
             WallTime::from_instant(requested_at),
         );
         self.record_manifest_head(
             repository,
             request,
-            resolved_tag,
+            manifest_info,
             response_headers,
             requested_at,
         );
@@ -554,22 +555,22 @@ impl Authorizer {
         &self,
         repository: &Repository,
         request: &UpstreamRequest,
-        resolved_tag: ResolvedTag,
+        manifest_info: ManifestInfo,
         granted_at: Instant,
         is_for_get: bool,
     ) {
         let query = AccessQuery {
             needs_get: is_for_get,
-            ..self.manifest_query(repository, request, resolved_tag.digest)
+            ..self.manifest_query(repository, request, manifest_info.digest)
         };
         if self.cache().last_asked_or_refused_at(&query) >= Some(granted_at) {
             return;
         }
-        let headers = default_manifest_headers(&resolved_tag.digest, resolved_tag.media_type);
+        let headers = default_manifest_headers(&manifest_info.digest, manifest_info.media_type);
         if is_for_get {
-            self.record_manifest_get(repository, request, resolved_tag, &headers, granted_at);
+            self.record_manifest_get(repository, request, manifest_info, &headers, granted_at);
         } else {
-            self.record_manifest_head(repository, request, resolved_tag, &headers, granted_at);
+            self.record_manifest_head(repository, request, manifest_info, &headers, granted_at);
         }
     }
 

@@ -403,29 +403,29 @@ async fn serve_and_record_manifest(request: &RegistryRequest<'_>) -> Outcome {
     {
         return Err(UpstreamError::InvalidResponse("it is no manifest").into());
     }
-    // `resolved_tag` describes the served manifest, even if it was requested by digest.
+    // `manifest_info` describes the served manifest, even if it was requested by digest.
     // `item_by_digest` is `None` in a request for a tag, which may resolve to any digest.
     let matches_request = |digest| {
         request
             .item_by_digest()
             .is_none_or(|item| item.digest == digest)
     };
-    if let Some(resolved_tag) = served
-        .resolved_tag
-        .filter(|resolved_tag| matches_request(resolved_tag.digest))
+    if let Some(manifest_info) = served
+        .manifest_info
+        .filter(|manifest_info| matches_request(manifest_info.digest))
     {
-        request.record_image_name(resolved_tag.digest);
+        request.record_image_name(manifest_info.digest);
         // For a trusted registry, this records a fact with the repository's name as image names
         // spell it. The list of this node's images needs that fact.
         request.record_repository_name();
         // A password may be able to read a manifest but not its blobs, so a blob is checked too.
-        background_checks::check_blob_access(request, resolved_tag);
-        identity_grants::check_after_pull(request, resolved_tag.digest);
-        possession::prove_skipped_layers(request, resolved_tag);
+        background_checks::check_blob_access(request, manifest_info);
+        identity_grants::check_after_pull(request, manifest_info.digest);
+        possession::prove_skipped_layers(request, manifest_info);
         // If the manifest is an index, the client needs grants for the manifests that it lists.
         Box::pin(background_checks::check_platform_access(
             request,
-            resolved_tag,
+            manifest_info,
         ))
         .await;
     }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use darter_config::WhenRegistryDown::{Allow, Deny, Seen};
-use darter_swarm::tags::{ManifestType, ResolvedTag};
+use darter_swarm::tags::{ManifestInfo, ManifestType};
 
 use super::NotServed::{DenyPolicy, NoGrant, Unconfirmed, Withdrawn};
 use super::ServeReason::{AllowPolicy, Public};
@@ -185,7 +185,7 @@ fn no_policy_serves_content_that_the_repository_lacks() {
 
 #[test]
 fn no_policy_serves_a_blocked_manifest() {
-    let manifest = ResolvedTag {
+    let manifest = ManifestInfo {
         digest: IMAGE,
         media_type: ManifestType::OciImage,
         length: 1,

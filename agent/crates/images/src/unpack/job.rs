@@ -35,7 +35,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// 1.6 may garbage-collect a snapshot that the pull is about to reuse.
 const LEASE_EXPIRY_DELAY: Duration = Duration::from_secs(10 * 60);
 
-/// The longest wait for pulls to end. The job then goes on, because some nodes never stop pulling.
+/// The longest single wait for pulls to end. The job then tries again, because some nodes never
+/// stop pulling.
 const PULL_WAIT_MAX: Duration = Duration::from_secs(3 * 60);
 
 /// The number of times that pulls may interrupt the work on one layer. After that, the job goes on

@@ -15,7 +15,7 @@ use darter_common::image::Manifest;
 use darter_config::RepositoryPolicies;
 use darter_facts::fact::Scope;
 use darter_facts::members::MemberClient;
-use darter_swarm::tags::{ManifestType, ResolvedTag};
+use darter_swarm::tags::{ManifestInfo, ManifestType};
 use darter_tracker::{Digest, TaskId};
 use futures_util::{StreamExt as _, stream};
 use tokio::sync::broadcast::error::RecvError;
@@ -107,7 +107,7 @@ impl Rollouts {
                 }
             }
         });
-        let examine = |(scope, manifest): (Scope, ResolvedTag)| async move {
+        let examine = |(scope, manifest): (Scope, ManifestInfo)| async move {
             let plan = self.plan_if_new(scope, manifest.into());
             if let Ok(Some(plan)) = timeout(PLAN_TIMEOUT, plan).await {
                 self.announce(plan).await;

@@ -2,7 +2,7 @@
 
 use darter_common::headers::list_elements;
 use darter_images::manifest::{MANIFEST_TYPES, media_type};
-use darter_swarm::tags::{ManifestType, ResolvedTag};
+use darter_swarm::tags::{ManifestInfo, ManifestType};
 use darter_tracker::Digest;
 use http::header::{ACCEPT, ACCEPT_RANGES, CACHE_CONTROL, CONTENT_TYPE, ETAG};
 use http::{HeaderMap, HeaderName, HeaderValue};
@@ -57,13 +57,13 @@ pub(crate) fn known_manifest_type(headers: &HeaderMap) -> Option<ManifestType> {
 }
 
 /// Returns the digest, length and type of the manifest in a response, if the type is known.
-/// Despite its name, `ResolvedTag` is also used for a manifest that was requested by digest.
+/// Despite its name, `ManifestInfo` is also used for a manifest that was requested by digest.
 pub(crate) fn described_manifest(
     digest: Digest,
     length: u64,
     headers: &HeaderMap,
-) -> Option<ResolvedTag> {
-    Some(ResolvedTag {
+) -> Option<ManifestInfo> {
+    Some(ManifestInfo {
         digest,
         media_type: known_manifest_type(headers)?,
         length,

@@ -305,14 +305,14 @@ impl Prober {
             && let Resource::Tag(tag) = &path.resource
             && let Some(digest) = docker_content_digest(headers)
             && let Ok(Some(length)) = content_length(headers)
-            && let Some(resolved_tag) = described_manifest(digest, length, headers)
+            && let Some(manifest_info) = described_manifest(digest, length, headers)
         {
             let scope = Scope {
                 server: target.server.to_string(),
                 // The prefix is the part of the path before `/v2/`, which is usually empty.
                 repository: path.repository_with_path_prefix(),
             };
-            let value = FactValue::Manifest(resolved_tag);
+            let value = FactValue::Manifest(manifest_info);
             self.facts
                 .record(&scope, Subject::Tag(tag.clone()), value, sent_at);
         }

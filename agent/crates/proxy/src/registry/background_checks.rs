@@ -1,11 +1,11 @@
 //! Gets grants for those blobs and manifests of an image that a client skips, because its runtime
 //! already has them. In an outage, a new node with the same credentials needs those grants.
 //!
-//! A [`ResolvedTag`] describes a manifest or an index: its digest, media type and length.
+//! A [`ManifestInfo`] describes a manifest or an index: its digest, media type and length.
 
 use darter_common::image::manifest_accept_header;
 use darter_common::registry::{Resource, sibling_url};
-use darter_swarm::tags::ResolvedTag;
+use darter_swarm::tags::ManifestInfo;
 use futures_util::FutureExt as _;
 use http::header::ACCEPT;
 use http::{HeaderValue, Method};
@@ -19,7 +19,7 @@ use crate::authorize::RepositoryItem;
 /// can read the manifests of some registries, but not their blobs. So for a client with a password,
 /// the grant for a manifest covers no blob until the registry has let that client read one blob
 /// (see `authorize::blob_grants`).
-pub(super) fn check_blob_access(request: &RegistryRequest<'_>, manifest: ResolvedTag) {
+pub(super) fn check_blob_access(request: &RegistryRequest<'_>, manifest: ManifestInfo) {
     let authorizer = request.services.authorizer.clone();
     let repository = request.repository.clone();
     // The grant is meant for stale responses, which the repository's settings may rule out.
@@ -60,7 +60,7 @@ pub(super) fn check_blob_access(request: &RegistryRequest<'_>, manifest: Resolve
 /// trusted registry has just responded to the client's HEAD with that index. Only those manifests
 /// are checked whose blobs are all on this node. An index may list any digest, so each entry needs
 /// the registry's confirmation.
-pub(super) async fn check_platform_access(request: &RegistryRequest<'_>, index: ResolvedTag) {
+pub(super) async fn check_platform_access(request: &RegistryRequest<'_>, index: ManifestInfo) {
     let client_request = request.client_request;
     let repository = &request.repository;
     let authorizer = &request.services.authorizer;

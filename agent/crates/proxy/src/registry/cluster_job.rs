@@ -7,7 +7,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use darter_swarm::tags::{ManifestType, ResolvedTag};
+use darter_swarm::tags::{ManifestInfo, ManifestType};
 use darter_tracker::Digest;
 use tokio::time::Instant;
 
@@ -15,7 +15,7 @@ use super::tags::{TagHomes, TagQuery};
 use crate::authorize::Repository;
 
 /// The result that tells the other members that the work has begun. Its fields are placeholders.
-const BEGUN: ResolvedTag = ResolvedTag {
+const BEGUN: ManifestInfo = ManifestInfo {
     digest: Digest::Sha256([0; 32]),
     media_type: ManifestType::OciImage,
     length: 1,

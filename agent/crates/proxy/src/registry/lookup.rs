@@ -15,7 +15,7 @@
 //! suffices, because each GET would use up quota.
 
 use darter_common::single_flight::FlightResult;
-use darter_swarm::tags::ResolvedTag;
+use darter_swarm::tags::ManifestInfo;
 use darter_tracker::Digest;
 use darter_upstream::{UpstreamError, UpstreamRequest};
 use http::{HeaderMap, Method, StatusCode};
@@ -117,18 +117,18 @@ async fn find_in_order(
         return find_with_own_grant(request, &query, needs_get_grant).await;
     };
     // The shared grant for this tag or digest and these credentials has a home, which stores the
-    // grant with the manifest's digest, length and type. Those three are called `resolved_tag`,
+    // grant with the manifest's digest, length and type. Those three are called `manifest_info`,
     // even in a request by digest.
     let grant_query = sharing.grant_query(&query, upstream_request, needs_get_grant);
     let tags = &request.state.tags;
-    let Some((resolved_tag, granted_at)) = tags.query_home(&grant_query).await else {
+    let Some((manifest_info, granted_at)) = tags.query_home(&grant_query).await else {
         // The home has no grant. It now makes other members wait for this node's result, so this
         // node asks the registry, and must report the result to the home.
         let own_attempt_started_at = Instant::now();
         let result = find_with_own_grant(request, &query, needs_get_grant).await;
         let grant = result.as_ref().ok().and_then(|served| {
-            let resolved_tag = served.resolved_tag?;
-            let grant_requested_at = own_grant_time(resolved_tag.digest)?;
+            let manifest_info = served.manifest_info?;
+            let grant_requested_at = own_grant_time(manifest_info.digest)?;
             // The tag's digest may come from a lookup that another client has begun earlier. When a
             // client pushes the tag through an agent, that voids only the shared grants that are
             // older than the push. A push after the start of that lookup must void this grant too.
@@ -138,7 +138,7 @@ async fn find_in_order(
             let earliest_start = grant_requested_at
                 .min(lookup_started_at)
                 .min(own_attempt_started_at);
-            Some((resolved_tag, earliest_start))
+            Some((manifest_info, earliest_start))
         });
         // A grant that is too old to share is reported as a failure, so that the waiting members
         // ask the registry themselves.
@@ -147,19 +147,19 @@ async fn find_in_order(
         return result;
     };
     // Another member may say what a tag resolves to, but must not replace a requested digest.
-    if requested_digest.is_none_or(|digest| digest == resolved_tag.digest) {
+    if requested_digest.is_none_or(|digest| digest == manifest_info.digest) {
         authorizer.record_grant_from_peer(
             repository,
             upstream_request,
-            resolved_tag,
+            manifest_info,
             granted_at,
             needs_get_grant,
         );
-        if let Some(served) = serve_resolved(request, resolved_tag, needs_get_grant).await? {
+        if let Some(served) = serve_resolved(request, manifest_info, needs_get_grant).await? {
             // The member that got the grant may have resolved the tag up to `tag_ttl`
             // (`query.age_max`) before its grant, so the tag is recorded with that earlier time.
             let resolved_at = granted_at.checked_sub(query.age_max);
-            request.record_tag_as_fact((resolved_tag, resolved_at.unwrap_or(granted_at)));
+            request.record_tag_as_fact((manifest_info, resolved_at.unwrap_or(granted_at)));
             if requested_digest.is_none() {
                 request.services.metrics.cached_tag_lookups.inc();
             }
@@ -203,10 +203,11 @@ async fn find_by_digest(
     let Some((length, headers)) = grant else {
         return Ok(None);
     };
-    let Some(resolved_tag) = manifest::describe_if_swarm_can_serve(digest, length, &headers) else {
+    let Some(manifest_info) = manifest::describe_if_swarm_can_serve(digest, length, &headers)
+    else {
         return Ok(None);
     };
-    Ok(manifest::from_swarm(request, upstream_request, resolved_tag, headers).await?)
+    Ok(manifest::from_swarm(request, upstream_request, manifest_info, headers).await?)
 }
 
 /// Resolves a tag, and serves its manifest. The tag's home is asked first, and then the registry.
@@ -240,13 +241,16 @@ async fn find_by_tag(
         let requested_at = Instant::now();
         let result = manifest::from_registry(request, &method, Some(query)).await;
         let result = result.map(|served| {
-            let resolved_tag = served.resolved_tag;
+            let manifest_info = served.manifest_info;
             fetched = needs_get_grant.then_some(served);
-            resolved_tag
+            manifest_info
         });
         let outcome = match result {
-            Ok(Some(resolved_tag)) => {
-                return FlightResult::Shared(Ok(((resolved_tag, requested_at), lookup_started_at)));
+            Ok(Some(manifest_info)) => {
+                return FlightResult::Shared(Ok((
+                    (manifest_info, requested_at),
+                    lookup_started_at,
+                )));
             }
             // Only a failure to connect is shared. Any other failure may be due to one client's
             // credentials.
@@ -273,19 +277,19 @@ async fn find_by_tag(
         outcome
     };
     let key = (query.tag, query.accept_hash);
-    let ((resolved_tag, requested_at), lookup_started_at) =
+    let ((manifest_info, requested_at), lookup_started_at) =
         match tags.in_flight.run_or_join(key, resolve).await {
             FlightResult::Shared(resolved) => resolved?,
             FlightResult::Private(Some(failure)) => return Err(failure),
             FlightResult::Private(None) => return Ok(fetched),
         };
     if fetched.is_none() {
-        fetched = serve_resolved(request, resolved_tag, needs_get_grant).await?;
+        fetched = serve_resolved(request, manifest_info, needs_get_grant).await?;
     }
     let Some(mut served) = fetched else {
         return Ok(None);
     };
-    request.record_tag_as_fact((served.resolved_tag.unwrap_or(resolved_tag), requested_at));
+    request.record_tag_as_fact((served.manifest_info.unwrap_or(manifest_info), requested_at));
     served.looked_up_at = Some(lookup_started_at);
     Ok(Some(served))
 }
@@ -294,7 +298,7 @@ async fn find_by_tag(
 /// manifest.
 async fn serve_resolved(
     request: &RegistryRequest<'_>,
-    ResolvedTag { digest, length, .. }: ResolvedTag,
+    ManifestInfo { digest, length, .. }: ManifestInfo,
     needs_get_grant: bool,
 ) -> LookupResult {
     let Some(upstream_request) = request.request_for(RepositoryItem::manifest(digest)) else {
@@ -312,10 +316,12 @@ async fn serve_resolved(
         return Ok(None);
     };
     match manifest::describe_if_swarm_can_serve(digest, length, &headers) {
-        Some(resolved_tag) if request.client_request.is_get() => {
-            Ok(manifest::from_swarm(request, &upstream_request, resolved_tag, headers).await?)
+        Some(manifest_info) if request.client_request.is_get() => {
+            Ok(manifest::from_swarm(request, &upstream_request, manifest_info, headers).await?)
         }
-        servable => Ok(servable.map(|resolved_tag| manifest::reply_to_head(resolved_tag, headers))),
+        servable => {
+            Ok(servable.map(|manifest_info| manifest::reply_to_head(manifest_info, headers)))
+        }
     }
 }
 
@@ -340,7 +346,7 @@ async fn get_by_digest(
         {
             Ok(served)
                 if served
-                    .resolved_tag
+                    .manifest_info
                     .is_some_and(|received| received.digest == digest) =>
             {
                 fetched = Some(served);

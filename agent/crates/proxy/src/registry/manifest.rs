@@ -13,7 +13,7 @@ use darter_common::readable::error_chain;
 use darter_exchange::pull::{BlobRequest, PullError};
 use darter_images::manifest::{Descriptor, ImageManifest, media_type};
 use darter_store::verify::BlobHasher;
-use darter_swarm::tags::ResolvedTag;
+use darter_swarm::tags::ManifestInfo;
 use darter_tracker::Digest;
 use darter_upstream::{UpstreamRequest, content_length};
 use futures_util::future::ready;
@@ -44,7 +44,7 @@ pub(super) struct ServedManifest {
     /// The manifest's digest, length and type, whether it was requested by tag or by digest. It is
     /// `None` if the reply is not a manifest that the cluster can record, for example because it is
     /// too long or of an unknown type.
-    pub(super) resolved_tag: Option<ResolvedTag>,
+    pub(super) manifest_info: Option<ManifestInfo>,
     /// When the lookup of the manifest's tag began. Concurrent clients share one lookup, so this
     /// may be before this client's request. It is `None` unless the reply comes from such a lookup.
     pub(super) looked_up_at: Option<Instant>,
@@ -66,7 +66,7 @@ pub(super) async fn from_registry(
     let Some(tag) = request.tag() else {
         return Ok(served);
     };
-    let Some(resolved_tag) = served.resolved_tag else {
+    let Some(manifest_info) = served.manifest_info else {
         // The tag may now point to something that the cluster cannot record. If the response names
         // another digest than the facts, those facts are out of date. A tag has two facts: one for
         // clients that accept an image index, and one for the others.
@@ -83,7 +83,7 @@ pub(super) async fn from_registry(
         }
         return Ok(served);
     };
-    let dated_tag = (resolved_tag, requested_at);
+    let dated_tag = (manifest_info, requested_at);
     request.record_tag_as_fact(dated_tag);
     // The tag's home passes the result on to other members. An `age_max` of zero means that the
     // setting `tag_ttl` is off, so members do not reuse each other's results.
@@ -126,14 +126,14 @@ pub(super) async fn fetch(
     let headers = response.headers().clone();
     let bytes = bytes.filter(|_| is_ok && !headers.contains_key(CONTENT_ENCODING));
     let bytes_and_type = bytes.zip(known_manifest_type(&headers));
-    let resolved_tag = bytes_and_type
+    let manifest_info = bytes_and_type
         .as_ref()
         .and_then(|(bytes, _)| identify_manifest(method, &headers, bytes));
     let served = ServedManifest {
         // `NotSwarmContent` means that this reply counts neither as served by the swarm nor as a
         // miss.
         reply: Reply::new(response, ServedFrom::NotSwarmContent),
-        resolved_tag,
+        manifest_info,
         looked_up_at: None,
     };
     // The registry's own response grants the manifest, and the blobs that it lists.
@@ -151,11 +151,11 @@ pub(super) async fn fetch(
         prepare_layers(
             request,
             &manifest,
-            resolved_tag.map(|resolved_tag| resolved_tag.digest),
+            manifest_info.map(|manifest_info| manifest_info.digest),
             bytes,
         );
     }
-    let Some((resolved_tag, (bytes, _))) = resolved_tag.zip(bytes_and_type) else {
+    let Some((manifest_info, (bytes, _))) = manifest_info.zip(bytes_and_type) else {
         return Ok(served);
     };
     // A served manifest shows the outage monitor that this route to the registry works.
@@ -166,7 +166,7 @@ pub(super) async fn fetch(
         authorizer.record_manifest_head(
             repository,
             client_upstream_request,
-            resolved_tag,
+            manifest_info,
             &headers,
             requested_at,
         );
@@ -175,11 +175,11 @@ pub(super) async fn fetch(
     authorizer.record_manifest_get(
         repository,
         client_upstream_request,
-        resolved_tag,
+        manifest_info,
         &headers,
         requested_at,
     );
-    if may_cache && let Some(task) = request.task(resolved_tag.digest) {
+    if may_cache && let Some(task) = request.task(manifest_info.digest) {
         request
             .services
             .blobs
@@ -191,7 +191,7 @@ pub(super) async fn fetch(
 
 /// Returns the digest, length and type of the manifest in a 200 response. For a GET, the body must
 /// match the digest in the headers, if they have one.
-fn identify_manifest(method: &Method, headers: &HeaderMap, bytes: &[u8]) -> Option<ResolvedTag> {
+fn identify_manifest(method: &Method, headers: &HeaderMap, bytes: &[u8]) -> Option<ManifestInfo> {
     let (digest, length) = if method == Method::HEAD {
         (
             docker_content_digest(headers)?,
@@ -248,7 +248,7 @@ pub(super) fn describe_if_swarm_can_serve(
     digest: Digest,
     length: u64,
     headers: &HeaderMap,
-) -> Option<ResolvedTag> {
+) -> Option<ManifestInfo> {
     if length > MANIFEST_BYTES_MAX as u64 {
         return None;
     }
@@ -256,20 +256,20 @@ pub(super) fn describe_if_swarm_can_serve(
 }
 
 /// Answers a HEAD for a manifest that the client has been granted.
-pub(super) fn reply_to_head(resolved_tag: ResolvedTag, mut headers: HeaderMap) -> ServedManifest {
+pub(super) fn reply_to_head(manifest_info: ManifestInfo, mut headers: HeaderMap) -> ServedManifest {
     headers.remove(ACCEPT_RANGES);
-    if let Ok(digest) = HeaderValue::try_from(resolved_tag.digest.to_string()) {
+    if let Ok(digest) = HeaderValue::try_from(manifest_info.digest.to_string()) {
         headers.insert(CONTENT_DIGEST_HEADER, digest);
     }
     ServedManifest {
-        reply: Reply::head(headers, resolved_tag.length),
-        resolved_tag: Some(resolved_tag),
+        reply: Reply::head(headers, manifest_info.length),
+        manifest_info: Some(manifest_info),
         looked_up_at: None,
     }
 }
 
 /// Returns whether any node has the bytes of a manifest. The registry is not asked.
-pub(super) async fn is_in_cluster(request: &RegistryRequest<'_>, manifest: ResolvedTag) -> bool {
+pub(super) async fn is_in_cluster(request: &RegistryRequest<'_>, manifest: ManifestInfo) -> bool {
     let Some(task) = request.task(manifest.digest) else {
         return false;
     };
@@ -293,16 +293,16 @@ pub(super) async fn is_in_cluster(request: &RegistryRequest<'_>, manifest: Resol
 pub(super) async fn from_swarm(
     request: &RegistryRequest<'_>,
     upstream_request: &UpstreamRequest,
-    resolved_tag: ResolvedTag,
+    manifest_info: ManifestInfo,
     headers: HeaderMap,
 ) -> Result<Option<ServedManifest>, Refusal> {
-    let ResolvedTag { digest, length, .. } = resolved_tag;
+    let ManifestInfo { digest, length, .. } = manifest_info;
     let services = request.services;
     // If the registry's quota of GETs for manifests is used up and no node has the manifest, the
     // swarm's request to the registry would only get a 429. The agent would then fall back to
     // forwarding the client's request. Forwarding it right away saves one request.
     if request.state.quotas.is_exhausted(&request.repository)
-        && !is_in_cluster(request, resolved_tag).await
+        && !is_in_cluster(request, manifest_info).await
     {
         return Ok(None);
     }
@@ -327,7 +327,7 @@ pub(super) async fn from_swarm(
         }
     };
     let repository = &request.repository;
-    let manifest_type = media_type(resolved_tag.media_type);
+    let manifest_type = media_type(manifest_info.media_type);
     let manifest = services.authorizer.record_cached_manifest_blob_grants(
         repository,
         upstream_request,
@@ -337,7 +337,7 @@ pub(super) async fn from_swarm(
     );
     prepare_layers(request, &manifest, Some(digest), &bytes);
     // The reply to a GET is that to a HEAD, with a body.
-    let mut served = reply_to_head(resolved_tag, headers);
+    let mut served = reply_to_head(manifest_info, headers);
     if request.client_request.method == Method::GET {
         *served.reply.response.body_mut() = body::full(memory_reservation.attach_to(bytes));
     }

@@ -18,7 +18,7 @@ use darter_config::WhenRegistryDown;
 use darter_facts::fact::{Fact, FactValue, Scope, Subject};
 use darter_facts::possession::readable_tasks;
 use darter_facts::tag;
-use darter_swarm::tags::ResolvedTag;
+use darter_swarm::tags::ManifestInfo;
 use darter_tracker::{Digest, TaskId};
 use darter_upstream::ErrorClass;
 use http::header::ACCEPT;
@@ -347,8 +347,8 @@ async fn stale_manifest<'a>(
         _ if terms.policy == WhenRegistryDown::Deny => return deny_stale(request),
         Some(item) => (item.digest, None),
         None => {
-            let (resolved_tag, confirmed_at) = resolve_tag(request).await?;
-            (resolved_tag.digest, Some(confirmed_at))
+            let (manifest_info, confirmed_at) = resolve_tag(request).await?;
+            (manifest_info.digest, Some(confirmed_at))
         }
     };
     let fact = permitted_fact(request, terms, Some(Subject::Manifest(digest)), digest).await?;
@@ -383,7 +383,7 @@ async fn stale_manifest<'a>(
 }
 
 /// Returns the manifest to which the registry last resolved the requested tag, and when it did.
-async fn resolve_tag(request: &RegistryRequest<'_>) -> Option<(ResolvedTag, WallTime)> {
+async fn resolve_tag(request: &RegistryRequest<'_>) -> Option<(ManifestInfo, WallTime)> {
     let tag = request.tag()?;
     // `index_fact` is for clients that accept an image index, and `no_index_fact` for the others.
     let ([index_fact, no_index_fact], fact_behind_cache) = tokio::join!(
@@ -430,12 +430,12 @@ fn acceptable_manifest(
     index_fact: &Fact,
     no_index_fact: &Fact,
     client_headers: &HeaderMap,
-) -> Option<(ResolvedTag, WallTime)> {
+) -> Option<(ManifestInfo, WallTime)> {
     let accepts_index = |manifest_type| accepts_index_for(client_headers, manifest_type);
-    let (resolved_tag, confirmed_at) =
+    let (manifest_info, confirmed_at) =
         tag::resolve_tag(index_fact, no_index_fact, accepts_index).ok()?;
     let accepts_every_type = !client_headers.contains_key(ACCEPT)
         || list_elements(client_headers, &ACCEPT).any(|media_type| media_type.starts_with("*/*"));
-    (accepts_every_type || accepts(client_headers, resolved_tag.media_type))
-        .then_some((resolved_tag, confirmed_at))
+    (accepts_every_type || accepts(client_headers, manifest_info.media_type))
+        .then_some((manifest_info, confirmed_at))
 }

@@ -36,7 +36,7 @@ use darter_facts::fact::{Fact, Scope, Subject};
 use darter_facts::possession::{proof_value, readable_tasks, repository_task};
 use darter_images::manifest::{ImageManifest, media_type};
 use darter_images::{ContentDescriptor, Images, OtherCopy, index_entries};
-use darter_swarm::tags::ResolvedTag;
+use darter_swarm::tags::ManifestInfo;
 use darter_tracker::{Digest, TaskId};
 use darter_upstream::{Upstream, UpstreamRequest, content_range};
 use futures_util::future::join_all;
@@ -93,7 +93,7 @@ const PLATFORMS_MAX: usize = 64;
 
 /// Starts to get the proofs that are missing for a manifest which the registry has just allowed the
 /// client to read, by tag or by digest.
-pub(super) fn prove_skipped_layers(request: &RegistryRequest<'_>, manifest: ResolvedTag) {
+pub(super) fn prove_skipped_layers(request: &RegistryRequest<'_>, manifest: ManifestInfo) {
     let client_request = request.client_request;
     let Some(images) = request.state.images.clone() else {
         return;

@@ -420,11 +420,11 @@ impl<'a> RegistryRequest<'a> {
     /// Records the manifest that the requested tag has resolved to. An index is always recorded
     /// under the first of the [`tag_subjects`]. For any other manifest, the client's `Accept`
     /// decides the subject.
-    pub(super) fn record_tag_as_fact(&self, (resolved_tag, resolved_at): DatedTag) {
+    pub(super) fn record_tag_as_fact(&self, (manifest_info, resolved_at): DatedTag) {
         let Some([index_subject, no_index_subject]) = self.tag().map(tag_subjects) else {
             return;
         };
-        let media_type = resolved_tag.media_type;
+        let media_type = manifest_info.media_type;
         // `accepts_index_for` looks for the type of index that goes with `media_type`: an OCI index
         // for the OCI types, and otherwise a Docker manifest list.
         let is_for_index_clients =
@@ -434,7 +434,7 @@ impl<'a> RegistryRequest<'a> {
         } else {
             no_index_subject
         };
-        let value = FactValue::Manifest(resolved_tag);
+        let value = FactValue::Manifest(manifest_info);
         let resolved_at = WallTime::from_instant(resolved_at);
         self.outage_grants()
             .record(&self.repository, subject, value, resolved_at);

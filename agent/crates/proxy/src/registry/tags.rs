@@ -20,7 +20,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use darter_common::single_flight::SingleFlight;
 pub use darter_exchange::gossip::tracker::tags::TagHomes;
-use darter_swarm::tags::{AcceptHash, ResolvedTag, TagId, TagUpdate};
+use darter_swarm::tags::{AcceptHash, ManifestInfo, TagId, TagUpdate};
 use darter_upstream::UpstreamError;
 use http::header::ACCEPT;
 use tokio::time::Instant;
@@ -33,7 +33,7 @@ use crate::per_registry::PerRegistry;
 pub type TagTtls = PerRegistry<Duration>;
 
 /// What a tag resolves to, and the time of the registry request that resolved it.
-pub(crate) type DatedTag = (ResolvedTag, Instant);
+pub(crate) type DatedTag = (ManifestInfo, Instant);
 
 /// The result of a lookup that several clients wait for, with the time at which the lookup began.
 /// The time in its `DatedTag` may be earlier, because the tag's home may have supplied a stored
@@ -45,7 +45,7 @@ struct NoTagHomes;
 
 #[async_trait]
 impl TagHomes for NoTagHomes {
-    async fn ask(&self, _: TagId, _: AcceptHash, _: Duration) -> Option<(ResolvedTag, Duration)> {
+    async fn ask(&self, _: TagId, _: AcceptHash, _: Duration) -> Option<(ManifestInfo, Duration)> {
         None
     }
 
@@ -94,9 +94,9 @@ impl TagQuery {
     /// `TagResolver::query_home`), so a failure is reported too, as `None`.
     pub(crate) async fn report(&self, homes: &dyn TagHomes, resolved: Option<DatedTag>) {
         let update = match resolved {
-            Some((resolved_tag, requested_at)) => TagUpdate::Resolved {
+            Some((manifest_info, requested_at)) => TagUpdate::Resolved {
                 accepts: self.accept_hash,
-                manifest: resolved_tag,
+                manifest: manifest_info,
                 age: requested_at.elapsed(),
             },
             None => TagUpdate::Failed {

@@ -17,7 +17,7 @@ use darter_common::hash::sha256;
 use darter_config::WhenRegistryDown;
 use darter_facts::FactStore;
 use darter_swarm::tags::{
-    AcceptHash, ManifestType, ResolvedTag, TagAnswer, TagCache, TagId, TagUpdate,
+    AcceptHash, ManifestInfo, ManifestType, TagAnswer, TagCache, TagId, TagUpdate,
 };
 use darter_testing::{ScriptedReply, ScriptedServer, SeenRequest, reply};
 use darter_tracker::{Digest, NodeId};
@@ -167,7 +167,7 @@ impl TagHomes for HomeConnection {
         tag: TagId,
         accepts: AcceptHash,
         age_max: Duration,
-    ) -> Option<(ResolvedTag, Duration)> {
+    ) -> Option<(ManifestInfo, Duration)> {
         while !self.home.unresponsive.load(Ordering::SeqCst) {
             let answer =
                 self.home
@@ -628,12 +628,12 @@ async fn an_unusable_entry_falls_back_to_the_registry() {
     let length = manifest(0).len() as u64;
     let media_type = ManifestType::OciImage;
     for claimed in [
-        ResolvedTag {
+        ManifestInfo {
             digest: digest(5),
             media_type,
             length: manifest(5).len() as u64,
         },
-        ResolvedTag {
+        ManifestInfo {
             digest: digest(0),
             media_type,
             length: length + 1,
@@ -666,7 +666,7 @@ async fn an_unusable_entry_falls_back_to_the_registry() {
         agent: NodeId::from_bytes([66; 16]),
         home: cluster.home.clone(),
     };
-    let manifest = ResolvedTag {
+    let manifest = ManifestInfo {
         digest: digest(0),
         media_type: ManifestType::DockerList,
         length,

@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use async_trait::async_trait;
-use darter_swarm::tags::{AcceptHash, ResolvedTag, TagAnswer, TagId, TagUpdate};
+use darter_swarm::tags::{AcceptHash, ManifestInfo, TagAnswer, TagId, TagUpdate};
 use darter_swarm::times;
 use darter_swarm::wire::{Call, Reply};
 use darter_tracker::NodeId;
@@ -37,7 +37,7 @@ pub trait TagHomes: Send + Sync {
         tag: TagId,
         accept_hash: AcceptHash,
         max_age: Duration,
-    ) -> Option<(ResolvedTag, Duration)>;
+    ) -> Option<(ManifestInfo, Duration)>;
 
     /// Sends an update about a tag to its homes. Returns whether the first home has received it.
     async fn tell(&self, tag: TagId, update: TagUpdate) -> bool;
@@ -50,7 +50,7 @@ impl TagHomes for GossipTracker {
         tag: TagId,
         accept_hash: AcceptHash,
         max_age: Duration,
-    ) -> Option<(ResolvedTag, Duration)> {
+    ) -> Option<(ManifestInfo, Duration)> {
         let home = self.home(&tag.home_key())?;
         let lookup = async {
             loop {

@@ -67,7 +67,7 @@ async fn resolving_a_tag_grants_its_manifest() {
     response_headers.insert("content-length", LENGTH.into());
     response_headers.insert("content-type", IMAGE.parse().unwrap());
     let alice = fixture.manifest(ALICE, 'd');
-    let resolved_tag = darter_swarm::tags::ResolvedTag {
+    let manifest_info = darter_swarm::tags::ManifestInfo {
         digest: digest('d'),
         media_type: darter_swarm::tags::ManifestType::OciImage,
         length: LENGTH,
@@ -75,7 +75,7 @@ async fn resolving_a_tag_grants_its_manifest() {
     fixture.authorizer.record_manifest_head(
         &fixture.repository("a"),
         &alice,
-        resolved_tag,
+        manifest_info,
         &response_headers,
         Instant::now(),
     );
@@ -178,16 +178,20 @@ async fn a_refusal_outweighs_an_older_grant_of_another_node() {
     status.store(403, Ordering::SeqCst);
     refused(fixture.ask(ALICE, "a", 'e').await);
     fixture.revoke(ALICE).await;
-    let resolved_tag = ResolvedTag {
+    let manifest_info = ManifestInfo {
         digest: digest('d'),
         media_type: ManifestType::OciImage,
         length: LENGTH,
     };
     let repository = fixture.repository("a");
     let alice = fixture.manifest(ALICE, 'd');
-    fixture
-        .authorizer
-        .record_grant_from_peer(&repository, &alice, resolved_tag, granted_at, false);
+    fixture.authorizer.record_grant_from_peer(
+        &repository,
+        &alice,
+        manifest_info,
+        granted_at,
+        false,
+    );
     refused(fixture.ask_manifest(ALICE, 'd').await);
 }
 

@@ -138,7 +138,7 @@ async fn a_member_cannot_change_a_manifest_that_is_requested_by_digest() {
         advance_clock(SECOND).await;
         let news = TagUpdate::Resolved {
             accepts,
-            manifest: ResolvedTag {
+            manifest: ManifestInfo {
                 digest: digest(number),
                 media_type: ManifestType::OciImage,
                 length: manifest(number).len() as u64,
