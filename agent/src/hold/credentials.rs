@@ -1,5 +1,5 @@
 //! Reads the credentials of an entry of `hold`, from its file or from a Kubernetes Secret. `hold`
-//! is the configuration's list of images and models that nodes must always have.
+//! is the configuration's list of images, models and files that nodes must always have.
 
 use std::fs::File;
 use std::io::{self, Read as _};

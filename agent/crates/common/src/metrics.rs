@@ -49,7 +49,7 @@ pub use self::labels::{
 };
 pub use self::mirror_challenges::MirrorChallenges;
 pub use self::missed::{
-    BypassCounter, MissLog, MissReason, MissRecord, NamedMisses, RequestedItem,
+    BypassCounter, MissLog, MissReason, MissRecord, MissesOfOneItem, RequestedItem,
 };
 pub use self::outages::{DownUpstream, OutageLog, StaleReason, StaleResponseRecord};
 pub use self::runtime_bypass::RuntimeBypassLog;
@@ -396,7 +396,7 @@ impl Default for Metrics {
             ),
             exposition: registry,
         };
-        // Create each series up front, so that its first increment shows as an increase.
+        // Create these series up front, so that their first increment shows as an increase.
         for reason in FallbackReason::ALL {
             drop(metrics.fallbacks.get_or_create(&FallbackLabel { reason }));
         }

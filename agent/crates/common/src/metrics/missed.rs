@@ -170,7 +170,7 @@ pub struct MissRecord {
     pub names: VecDeque<String>,
     /// The misses for each of `names`, and under the empty name those of requests that name no
     /// image or file.
-    pub by_name: BTreeMap<String, NamedMisses>,
+    pub by_name: BTreeMap<String, MissesOfOneItem>,
     /// Whether a later success has shown that the cause is gone. [`MissLog::record_success`] says
     /// which successes count.
     pub is_resolved: bool,
@@ -199,7 +199,7 @@ enum Circumstance {
 
 /// The part of a [`MissRecord`] that is about one image or file.
 #[derive(Clone, Debug)]
-pub struct NamedMisses {
+pub struct MissesOfOneItem {
     /// The reason as text, with details of the latest request.
     pub message: String,
     /// The number of requests.
@@ -209,7 +209,7 @@ pub struct NamedMisses {
     bypassed_bytes: Arc<AtomicU64>,
 }
 
-impl NamedMisses {
+impl MissesOfOneItem {
     /// Returns the bytes that clients received from the upstream.
     #[must_use]
     pub fn bypassed_bytes(&self) -> u64 {
@@ -228,7 +228,7 @@ impl MissRecord {
         let earlier = self.by_name.remove(name);
         self.by_name
             .retain(|known, _| known.is_empty() || self.names.contains(known));
-        let misses = NamedMisses {
+        let misses = MissesOfOneItem {
             message: self.message.clone(),
             requests: earlier.as_ref().map_or(0, |earlier| earlier.requests) + 1,
             last_at: self.last_at,
@@ -276,7 +276,7 @@ pub struct MissLog {
 }
 
 /// Adds the bytes of one response that bypasses the swarm to three counters: that of its image or
-/// file (`NamedMisses`), that of its [`MissRecord`], and the total of the `MissLog`.
+/// file (`MissesOfOneItem`), that of its [`MissRecord`], and the total of the `MissLog`.
 #[derive(Clone, Debug)]
 pub struct BypassCounter([Arc<AtomicU64>; 3]);
 

@@ -1,9 +1,10 @@
 //! A pull's requests to the upstream: the choice among its clients' requests, and the handling of
 //! failures.
 //!
-//! A client's *key*, its `pause_key`, is a hash of its URL and its user name (or its token's
-//! subject), and of no secret. When an upstream asks for a pause, the home applies it to the
-//! clients with the same key on all members.
+//! A client's *key*, its `pause_key`, is a hash of the host and path of the blob's URL, and of the
+//! client's user name (or its token's subject). If the URL has a secret, the key is random instead.
+//! When an upstream asks for a pause, the task's home applies it to the clients with the same key
+//! on all members.
 
 use std::time::{Duration, Instant};
 
@@ -265,8 +266,8 @@ impl PullIo {
         self.reset_backoff(node, now);
     }
 
-    /// Handles a failed run. The failure counts against the whole pull only if no other client is
-    /// left to try.
+    /// Handles a failed run. Apart from a wrong checksum, the failure counts against the whole pull
+    /// only if no other client is left to try.
     pub(super) fn handle_run_failure(
         &mut self,
         run: RunId,
