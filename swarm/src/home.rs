@@ -344,8 +344,8 @@ impl Home {
         self.next_pulse_at = Some(next);
     }
 
-    /// Detects a stall of this process (frozen or starved of CPU) on the first event after it, so
-    /// that no member is judged silent because of it.
+    /// Detects a stall of this process (frozen or starved of CPU) at the first pulse or call about
+    /// pieces after it, so that no member is judged silent because of it.
     fn detect_stall(&mut self, now: Instant) {
         let lateness = self
             .next_pulse_at

@@ -158,7 +158,7 @@ pub enum Subject {
     SignIn(SignInScheme),
     /// The repository as image names spell it, such as `docker.io/library/alpine`. It is recorded
     /// only for trusted registries.
-    TrustedRepositoryName,
+    CanonicalRepositoryName,
     /// The repository's witness. The fact's value names the blob.
     Witness,
     /// A tag.
@@ -287,7 +287,7 @@ impl Subject {
     /// no such copy if it never changes, or if it is of no use without the node that has it.
     pub fn is_replicated(&self) -> bool {
         match self {
-            Self::TrustedRepositoryName | Self::File(_) => false,
+            Self::CanonicalRepositoryName | Self::File(_) => false,
             // A node may look for a hub's listing or description while another node is still
             // fetching it. The scope's first home then asks all members, finds nothing, and reuses
             // that result for a while. Unless the home is sent the fact, it would go on answering
@@ -617,7 +617,7 @@ mod tests {
         for (sent_at, confirmed_at, expected_confirmed_at) in
             [(5000, 4990, 990), (100, 90, 990), (1000, 9000, 999)]
         {
-            let facts = vec![(Subject::TrustedRepositoryName, fact("a", confirmed_at))];
+            let facts = vec![(Subject::CanonicalRepositoryName, fact("a", confirmed_at))];
             let sent = SentFacts::new(facts, at(sent_at));
             let offset = sent.sender_clock_offset(receiver_now, receiver_now);
             assert_eq!(
@@ -630,7 +630,7 @@ mod tests {
     #[test]
     fn a_late_reply_makes_no_fact_newer() {
         let sent = SentFacts::new(
-            vec![(Subject::TrustedRepositoryName, fact("a", 990))],
+            vec![(Subject::CanonicalRepositoryName, fact("a", 990))],
             at(1000),
         );
         let asked_at = at(1000);

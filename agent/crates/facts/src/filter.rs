@@ -69,7 +69,7 @@ impl FactFilter {
             | Subject::NarrowAccess(_, word) => self.may_contain(word),
             Subject::Manifest(digest) => self.may_contain(&digest.to_string()),
             // This fact says how image names spell the repository, so it concerns all its images.
-            Subject::TrustedRepositoryName => true,
+            Subject::CanonicalRepositoryName => true,
             // Facts about a realm or a probe's baseline do not matter. A fact about a GET of a
             // manifest does, because it says whether the registry has blocked that manifest. Its
             // text is `MANIFEST_GET_PREFIX` followed by the manifest's digest.

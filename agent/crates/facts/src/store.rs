@@ -413,7 +413,7 @@ impl FactLookup for FactStore {
 /// Returns the repository of these facts as image names spell it, if its registry is trusted.
 #[must_use]
 pub fn trusted_image_repository(facts: &BTreeMap<Subject, Fact>) -> Option<&str> {
-    match facts.get(&Subject::TrustedRepositoryName)?.value()? {
+    match facts.get(&Subject::CanonicalRepositoryName)?.value()? {
         FactValue::Text(name) => Some(name),
         _ => None,
     }

@@ -37,7 +37,7 @@ pub(crate) async fn forget_unchecked_blob_claims(fact_store: &FactStore, content
         let listed = listed_blobs(facts, content).await;
         // A blob of an untrusted registry is cached for its repository alone, so a claim to it
         // gives no access to another repository. The facts of such a repository have no
-        // `Subject::TrustedRepositoryName`. The lack of that fact alone does not prove that the
+        // `Subject::CanonicalRepositoryName`. The lack of that fact alone does not prove that the
         // registry is untrusted, because the facts that come from other members lack it too.
         let is_repository_scoped = |digest| {
             trusted_image_repository(facts).is_none() && repository_scoped.contains(&digest)
@@ -173,9 +173,9 @@ mod tests {
         move_to_task(&content, repository_scoped, task).await;
         std::fs::remove_file(path.join("sha256").join(elsewhere.digest.hex())).unwrap();
         // Each row has a repository, the blob that it lists, and whether the fact about that blob
-        // stays. Only the repositories that begin with `r/` get a `Subject::TrustedRepositoryName`.
-        // Only `r/image` has an image, and the others have artifacts. Any distinct scopes will do,
-        // so the names serve as servers.
+        // stays. Only the repositories that begin with `r/` get a
+        // `Subject::CanonicalRepositoryName`. Only `r/image` has an image, and the others have
+        // artifacts. Any distinct scopes will do, so the names serve as servers.
         let repositories = [
             ("r/image", layer, true),
             ("r/forged-layer", layer, false),
@@ -202,7 +202,7 @@ mod tests {
                 let text = FactValue::Text(name.into());
                 fact_store.record(
                     &Scope::for_server(name),
-                    Subject::TrustedRepositoryName,
+                    Subject::CanonicalRepositoryName,
                     text,
                     WallTime::now(),
                 );

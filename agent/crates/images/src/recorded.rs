@@ -82,9 +82,9 @@ pub(crate) fn record_shared_image(fact_store: &FactStore, image: &Image) {
     let record = |subject, value| {
         fact_store.record_locally(&scope, subject, value, image.named_at.into());
     };
-    // The fact `TrustedRepositoryName` has the repository as image names spell it.
+    // The fact `CanonicalRepositoryName` has the repository as image names spell it.
     record(
-        Subject::TrustedRepositoryName,
+        Subject::CanonicalRepositoryName,
         FactValue::Text(scope.repository.clone()),
     );
     for item in &image.contents {
@@ -112,7 +112,7 @@ pub(crate) async fn send_facts_to(fact_store: &FactStore, member: Member, image:
     let concerns_image = |subject: &&Subject| match subject {
         Subject::Tag(tag) | Subject::TagForNoIndexClients(tag) => image.name.tag() == Some(tag),
         Subject::Manifest(digest) | Subject::Blob(digest) => digests.contains(digest),
-        Subject::TrustedRepositoryName => true,
+        Subject::CanonicalRepositoryName => true,
         subject => {
             // Any other fact, such as a grant, is sent only if it is of a kind that members
             // replicate. A grant that covers just one image is sent only if that is this image.

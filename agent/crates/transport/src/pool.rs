@@ -263,7 +263,7 @@ impl QuicPool {
             self.last_dial_was_tunnelled = dialled.is_tunnelled;
         }
         // The waiting callers get this error only if the pool has no usable connection afterwards.
-        // After a successful dial, that means that the pool was full.
+        // After a successful dial, that means that the pool, or its share for this peer, was full.
         let fallback_error = match dialled.map(|dialled| dialled.connection) {
             Ok(connection)
                 if self

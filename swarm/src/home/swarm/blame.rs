@@ -179,7 +179,7 @@ impl Swarm {
         if self.blamed.is_empty() {
             return BTreeSet::new();
         }
-        // If only one member is left to complain, its complaint is enough.
+        // If only one member still lacks pieces, its complaint is enough.
         let quorum = self
             .members
             .values()

@@ -26,8 +26,8 @@ impl Pulls {
         });
     }
 
-    /// Like [`Self::store_in_background`], but waits until the blob is cached. Unlike that method,
-    /// it stores the bytes even if the blob is being pulled.
+    /// Like [`Self::store_in_background`], but waits until the blob is complete or has failed.
+    /// Unlike that method, it stores the bytes even if the blob is being pulled.
     ///
     /// # Errors
     /// Fails if the swarm cannot handle a blob of this length, if the cache has no space or rejects

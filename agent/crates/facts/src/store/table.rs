@@ -557,7 +557,7 @@ mod tests {
             access(0),
             Subject::Access(Grantee::NoCredentials),
             // This subject is no grant, so its fact does not expire either.
-            Subject::TrustedRepositoryName,
+            Subject::CanonicalRepositoryName,
         ] {
             put(&mut table, "a", subject, granted_at(1));
         }

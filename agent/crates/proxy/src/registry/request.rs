@@ -462,7 +462,7 @@ impl<'a> RegistryRequest<'a> {
             let name = FactValue::Text(image.qualified_repository().to_owned());
             self.outage_grants().record(
                 &self.repository,
-                Subject::TrustedRepositoryName,
+                Subject::CanonicalRepositoryName,
                 name,
                 WallTime::now(),
             );

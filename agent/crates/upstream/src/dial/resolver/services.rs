@@ -62,7 +62,7 @@ pub enum ServiceError {
 /// The full name of the Service that a host stands for: `NAME.NAMESPACE.svc.DOMAIN`.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum ServiceName {
-    /// The host ends in `.svc` or in `.svc.DOMAIN`.
+    /// The host names a Service and its namespace, and ends in `.svc` or in `.svc.DOMAIN`.
     Certain(String),
     /// The host is `NAME` or `NAME.NAMESPACE`, which may also be the name of a machine outside the
     /// cluster's DNS.
