@@ -5,7 +5,7 @@
 //! So the network and the disk take no time, and a minute passes in milliseconds.
 
 use darter_agent::app::RunningAgent;
-use darter_common::sizes::Sizes;
+use darter_common::sizes::InternalLimits;
 use darter_config::Config;
 use tokio::time;
 
@@ -21,20 +21,20 @@ pub(crate) async fn in_real_time<T>(future: impl Future<Output = T>) -> T {
     output
 }
 
-pub(crate) fn config(config: &str, sizes: Sizes) -> Config {
+pub(crate) fn config(config: &str, internal_limits: InternalLimits) -> Config {
     let config = Config::parse("test", config, std::iter::empty());
     let mut config = config.unwrap_or_else(|problems| panic!("{problems}"));
     // Tests use hundreds of passwords.
-    config.sizes = Sizes {
+    config.internal_limits = InternalLimits {
         credentials_hash_memory_kib: 8,
-        ..sizes
+        ..internal_limits
     };
     config
 }
 
 /// Starts an agent with this configuration. It finds the cache that it has left.
-pub(crate) async fn start(text: &str, sizes: Sizes) -> RunningAgent {
-    Box::pin(RunningAgent::start(&config(text, sizes)))
+pub(crate) async fn start(text: &str, internal_limits: InternalLimits) -> RunningAgent {
+    Box::pin(RunningAgent::start(&config(text, internal_limits)))
         .await
         .unwrap()
 }

@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use darter_common::sizes::Sizes;
+use darter_common::sizes::InternalLimits;
 use darter_testing::{ScriptedReply, digest, manifest, reply, right, serve};
 use darter_tools::client::MANIFEST_TYPE;
 use futures_util::future::join_all;
@@ -83,10 +83,10 @@ async fn files_of_every_form_arrive_through_a_hand_over() {
         agents: 1,
         layers: vec![4 * MIB],
         overrides: json!({"registries": {"{host}": {"insecure_http": true}}, "rules": [{"regex": "/files/"}]}),
-        sizes: Sizes {
+        internal_limits: InternalLimits {
             unsplit_file_bytes_max: 2 * MIB,
             part_bytes: MIB,
-            ..Sizes::DEFAULT
+            ..InternalLimits::DEFAULT
         },
         ..StagePlan::default()
     };

@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use darter_common::sizes::Sizes;
+use darter_common::sizes::InternalLimits;
 use darter_testing::{ScriptedReply, SeenRequest, digest, manifest, reply, serve};
 use http::StatusCode;
 use serde_json::{Value, json};
@@ -37,10 +37,10 @@ async fn start(agents: usize) -> (Stage, ModelHub) {
         tls: false,
         registry: private(),
         overrides: json!({"registries": {"{host}": {"insecure_http": true}}}),
-        sizes: Sizes {
+        internal_limits: InternalLimits {
             unsplit_file_bytes_max: 2 * MIB,
             part_bytes: MIB,
-            ..Sizes::DEFAULT
+            ..InternalLimits::DEFAULT
         },
         ..StagePlan::default()
     })

@@ -19,7 +19,7 @@ use std::time::Duration;
 
 use darter_common::host::{HostPattern, HostPort};
 use darter_common::labels::Labels;
-use darter_common::sizes::Sizes;
+use darter_common::sizes::InternalLimits;
 use darter_store::{self as store, DiskSpace};
 
 use super::check::{self, ListenAddresses};
@@ -218,7 +218,7 @@ pub(super) fn build_config(reader: &mut TreeReader<'_>) -> Option<Config> {
         manifest_ttl: manifest_ttl?,
         piece_size: piece_size?,
         // These thresholds, such as the length of a part, have no configuration key.
-        sizes: Sizes::DEFAULT,
+        internal_limits: InternalLimits::DEFAULT,
         verify: verify?,
         drain_timeout: drain_timeout?,
         log_filter,

@@ -62,7 +62,7 @@ use std::net::{SocketAddr, TcpListener, UdpSocket};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use darter_common::sizes::Sizes;
+use darter_common::sizes::InternalLimits;
 use darter_discovery::SeedSource;
 use darter_swarm::identity::{ClusterKeys, KeyError};
 use darter_tracker::PieceSizeRule;
@@ -153,7 +153,7 @@ pub struct Config {
     pub piece_size: PieceSizeRule,
     /// Thresholds, such as the length from which a file is split into parts, and the capacities of
     /// tables in memory. They have no configuration key, and only tests change them.
-    pub sizes: Sizes,
+    pub internal_limits: InternalLimits,
     /// The verification required before bytes are sent to a client.
     pub verify: VerifyMode,
     /// The time that clients get to finish at shutdown.

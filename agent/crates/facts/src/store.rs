@@ -23,7 +23,7 @@ use std::time::Duration;
 
 use darter_common::clock::WallTime;
 use darter_common::lock::lock;
-use darter_common::sizes::Sizes;
+use darter_common::sizes::InternalLimits;
 use darter_exchange::gossip::Member;
 use darter_store::SavedFile;
 use darter_swarm::tags::ManifestInfo;
@@ -105,7 +105,7 @@ impl FactStore {
         let credentials_ttl = None;
         let transport_and_roster = None;
         let members = MemberClient::new(transport_and_roster);
-        Self::open(directory, credentials_ttl, members, Sizes::DEFAULT)
+        Self::open(directory, credentials_ttl, members, InternalLimits::DEFAULT)
     }
 
     /// Reads the facts in `directory`, and drops the grants that have expired. Blocking.
@@ -113,14 +113,16 @@ impl FactStore {
         directory: Option<PathBuf>,
         credentials_ttl: Option<Duration>,
         members: MemberClient,
-        sizes: Sizes,
+        internal_limits: InternalLimits,
     ) -> Self {
         let stored = directory
             .as_ref()
             .map(|directory| saved::read(FILE, directory));
         let needs_migration = stored.as_ref().is_some_and(needs_migration);
-        let exchange =
-            FactExchange::new(FactTable::new(stored.unwrap_or_default(), sizes), members);
+        let exchange = FactExchange::new(
+            FactTable::new(stored.unwrap_or_default(), internal_limits),
+            members,
+        );
         if lock(&exchange.table).expire_grants(credentials_ttl, WallTime::now()) {
             exchange.table_changed.notify_one();
         }

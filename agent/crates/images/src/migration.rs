@@ -121,7 +121,7 @@ async fn listed_blobs(facts: &BTreeMap<Subject, Fact>, content: &NodeBlobs) -> L
 #[allow(clippy::unwrap_used)]
 mod tests {
     use darter_common::clock::WallTime;
-    use darter_common::sizes::Sizes;
+    use darter_common::sizes::InternalLimits;
     use darter_facts::fact::Scope;
     use darter_facts::members::MemberClient;
     use darter_facts::saved;
@@ -145,7 +145,7 @@ mod tests {
                 Some(path.into()),
                 credentials_ttl,
                 no_members,
-                Sizes::DEFAULT,
+                InternalLimits::DEFAULT,
             )
         };
         let fact_store = open_fact_store();

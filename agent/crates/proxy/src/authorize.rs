@@ -40,7 +40,7 @@ use std::time::Duration;
 use darter_common::clock::WallTime;
 use darter_common::lock::lock;
 use darter_common::single_flight::{FlightResult, SingleFlight};
-use darter_common::sizes::Sizes;
+use darter_common::sizes::InternalLimits;
 use darter_config::Redacted;
 use darter_facts::FactStore;
 use darter_facts::fact::{FactValue, MANIFESTS_ONLY_CLASS, SignInScheme, Subject};
@@ -116,17 +116,17 @@ impl Authorizer {
         facts: Arc<FactStore>,
         secrets: &[Redacted<Vec<u8>>],
         credentials_ttl: Option<Duration>,
-        sizes: &Sizes,
+        internal_limits: &InternalLimits,
     ) -> Self {
         Self {
             upstream,
-            cache: Mutex::new(AccessCache::new(sizes)),
+            cache: Mutex::new(AccessCache::new(internal_limits)),
             in_flight: SingleFlight::default(),
             blob_grants: BlobGrants::default(),
             file_checks: FileChecks::default(),
             file_checks_in_flight: SingleFlight::default(),
             issued_tokens: IssuedTokens::default(),
-            outage_grants: OutageGrants::new(facts, secrets, credentials_ttl, sizes),
+            outage_grants: OutageGrants::new(facts, secrets, credentials_ttl, internal_limits),
         }
     }
 

@@ -74,7 +74,7 @@ impl Pipeline {
             facts.clone(),
             &settings.secrets,
             settings.credentials_ttl,
-            &settings.sizes,
+            &settings.internal_limits,
         );
         let identifier = RequestIdentifier::new(settings, upstream.clone(), realm_keys.clone())?;
         let services = Arc::new(Services {
@@ -94,7 +94,11 @@ impl Pipeline {
         let registries = RegistryState::new(settings.grant_sharing.clone());
         Ok(Self {
             identifier,
-            resolver: OutcomeResolver::new(Adapters::new(services, registries, &settings.sizes)),
+            resolver: OutcomeResolver::new(Adapters::new(
+                services,
+                registries,
+                &settings.internal_limits,
+            )),
             admin_address: settings.admin_address,
         })
     }

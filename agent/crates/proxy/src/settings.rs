@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use darter_common::host::host_aliases;
 use darter_common::server::{Server, ServerError};
-use darter_common::sizes::Sizes;
+use darter_common::sizes::InternalLimits;
 use darter_config::{
     Config, HostNames, HostPattern, HostPort, Redacted, RegistryConfig, RuleConfig, TlsIdentity,
     WhenRegistryDown,
@@ -64,7 +64,7 @@ pub struct ProxySettings {
     pub credential_providers: Option<Arc<CredentialProviders>>,
     /// The capacities of the caches of grants, and the memory cost of Argon2id, which hashes
     /// credentials.
-    pub sizes: Sizes,
+    pub internal_limits: InternalLimits,
     /// The cluster's secrets, from which the keys that hash and encrypt credentials are derived.
     /// There is at least one.
     pub secrets: Vec<Redacted<Vec<u8>>>,
@@ -258,7 +258,7 @@ pub fn proxy(config: &Config) -> anyhow::Result<ProxySettings> {
         credentials_ttl: config.credentials_ttl,
         // The agent loads the providers itself, in `app::start`.
         credential_providers: None,
-        sizes: config.sizes,
+        internal_limits: config.internal_limits,
         // Without a cluster secret, nothing that this process stores is useful to another one, so a
         // random secret will do.
         secrets: if config.secrets.is_empty() {

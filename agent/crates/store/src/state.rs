@@ -5,10 +5,10 @@
 //! then frees each piece once it is read and hashed. A *truncated* blob ends its readers early, and
 //! they read the rest elsewhere.
 //!
-//! A piece may be accepted on arrival only because it matches the midstates that a member has
-//! vouched for. It is *forged* if it still matches them later, but not the hash in its proof. The
-//! midstates show that the disk has not damaged it, so it was already wrong when it arrived (see
-//! `publish::drop_corrupt_piece`).
+//! Some pieces are checked on arrival only against the midstates that a member has vouched for, and
+//! not against the hash in their proof. Such a piece is *forged* if it later still matches the
+//! midstates, but not that hash. The midstates show that the disk has not damaged it, so it was
+//! already wrong when it arrived (see `publish::drop_corrupt_piece`).
 //!
 //! ```text
 //! Incomplete --whole digest matches--> Complete --a piece is corrupt--> Incomplete
@@ -79,7 +79,7 @@ struct HashProgress {
     generation: u64,
     next_piece: PieceIndex,
     /// `None` while a thread has taken the hasher out, which ensures that only one thread hashes at
-    /// a time. It is also `None` for a complete blob.
+    /// a time. It is also `None` once the digest has been checked.
     hasher: Option<Box<BlobHasher>>,
 }
 
@@ -355,7 +355,7 @@ impl BlobState {
     }
 
     /// Returns the next piece to hash, and a copy of the hasher. There is no hasher while a thread
-    /// has taken it out, or once the blob is complete.
+    /// has taken it out, or once the digest has been checked.
     pub(super) fn hash_position(&self) -> (PieceIndex, Option<BlobHasher>) {
         (
             self.hashing.next_piece,

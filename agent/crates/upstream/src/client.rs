@@ -315,9 +315,9 @@ impl Upstream {
 
     /// Sends a request that changes nothing at its upstream.
     ///
-    /// The request is retried once if the connection closes or dies before the response begins. A
-    /// registry may close an idle connection just as it is reused, and a firewall may have
-    /// forgotten the connection.
+    /// The request is retried once if the connection is closed or times out before the response
+    /// begins. A registry may close an idle connection just as it is reused, and a firewall may
+    /// have forgotten the connection.
     pub(crate) async fn send_retrying_once(
         &self,
         request: Outgoing<'_>,

@@ -84,7 +84,7 @@ pub(super) async fn open(
     Ok(withhold_end(
         bytes,
         Some(rest_length),
-        pulls.size_thresholds().withheld_bytes,
+        pulls.internal_limits().withheld_bytes,
     ))
 }
 

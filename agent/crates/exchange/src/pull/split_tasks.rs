@@ -12,7 +12,7 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use darter_common::lock::lock;
-use darter_common::sizes::Sizes;
+use darter_common::sizes::InternalLimits;
 use darter_store::SavedFile;
 use darter_tracker::TaskId;
 
@@ -56,7 +56,12 @@ impl SplitTasks {
     }
 
     /// Adds a task, and returns `false` if it is already listed with this length.
-    pub(super) fn insert(&self, task: TaskId, length: u64, sizes: &Sizes) -> bool {
+    pub(super) fn insert(
+        &self,
+        task: TaskId,
+        length: u64,
+        internal_limits: &InternalLimits,
+    ) -> bool {
         let mut tasks = lock(&self.tasks);
         if tasks.contains(&(task, length)) {
             return false;
@@ -64,7 +69,7 @@ impl SplitTasks {
         if tasks.len() >= SPLIT_TASKS_MAX {
             let oldest_small = tasks
                 .iter()
-                .position(|(_, length)| !sizes.is_longer_than_two_parts(*length));
+                .position(|(_, length)| !internal_limits.is_longer_than_two_parts(*length));
             tasks.remove(oldest_small.unwrap_or(0));
         }
         tasks.push_back((task, length));
@@ -114,9 +119,9 @@ mod tests {
         let list = SplitTasks::open(Path::new("/nonexistent"));
         let task = |number: usize| TaskId::file(blake3::hash(&number.to_le_bytes()).into());
         let large_length = 1 << 40;
-        list.insert(task(0), large_length, &Sizes::DEFAULT);
+        list.insert(task(0), large_length, &InternalLimits::DEFAULT);
         for number in 1..=SPLIT_TASKS_MAX {
-            list.insert(task(number), 1, &Sizes::DEFAULT);
+            list.insert(task(number), 1, &InternalLimits::DEFAULT);
         }
         // Task 1, the oldest small one, has made room for the last task.
         let lengths = [0, 1, 2].map(|number| list.length(&task(number)));

@@ -26,7 +26,7 @@ const COLLECT_TIMEOUT: Duration = Duration::from_secs(10);
 impl FactStore {
     /// Returns the cluster's facts that pass the filter.
     pub async fn collect_from_cluster(&self, filter: &FactFilter) -> Self {
-        let table_limits = lock(&self.exchange.table).sizes;
+        let table_limits = lock(&self.exchange.table).internal_limits;
         // This store has no directory and no peers, so its facts are neither saved nor replicated.
         let collected = Self::open(
             None,

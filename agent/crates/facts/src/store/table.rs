@@ -18,7 +18,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use darter_common::clock::WallTime;
-use darter_common::sizes::{LIMIT_REACHED_LOG_TARGET, Sizes};
+use darter_common::sizes::{InternalLimits, LIMIT_REACHED_LOG_TARGET};
 use darter_tracker::Digest;
 
 use crate::fact::{DEFAULT_REPOSITORY_GRANT_TTL, Fact, FactValue, Facts, Grantee, Scope, Subject};
@@ -46,15 +46,15 @@ pub(super) struct FactTable {
     /// An estimate of the memory that the facts take.
     bytes: usize,
     /// The limits on the table's memory, and on the grants per repository.
-    pub(super) sizes: Sizes,
+    pub(super) internal_limits: InternalLimits,
 }
 
 impl FactTable {
-    pub(super) fn new(scopes: ScopedFacts, sizes: Sizes) -> Self {
+    pub(super) fn new(scopes: ScopedFacts, internal_limits: InternalLimits) -> Self {
         let mut table = Self {
             scopes,
             bytes: 0,
-            sizes,
+            internal_limits,
         };
         // This computes `bytes`, and drops empty scopes.
         table.retain(|_, _, _| true);
@@ -66,7 +66,7 @@ impl FactTable {
     }
 
     pub(super) fn is_over_limit(&self) -> bool {
-        self.bytes > self.sizes.facts_bytes_max
+        self.bytes > self.internal_limits.facts_bytes_max
     }
 
     pub(super) fn get(&self, scope: &Scope, subject: &Subject) -> Option<&Fact> {
@@ -106,7 +106,7 @@ impl FactTable {
         merged.merge(fact);
         // Eviction runs in another tokio task. Until it has run, new subjects are accepted as long
         // as the table is below twice its limit.
-        let has_room = self.bytes < 2 * self.sizes.facts_bytes_max
+        let has_room = self.bytes < 2 * self.internal_limits.facts_bytes_max
             && text_bytes(scope, &subject, &merged) <= TEXT_BYTES_MAX;
         let is_skipped = match &before {
             Some(before) => *before == merged,
@@ -253,7 +253,7 @@ impl FactTable {
         }
         ranked.sort_unstable_by_key(|(rank, ..)| *rank);
         for (_, scope, subject) in ranked {
-            if self.bytes <= self.sizes.facts_bytes_max / 8 * 7 {
+            if self.bytes <= self.internal_limits.facts_bytes_max / 8 * 7 {
                 return;
             }
             let changed_at = |subject: &Subject| {
@@ -336,7 +336,7 @@ impl FactTable {
         let counted = grants
             .clone()
             .filter(|(subject, _)| subject.granted_image().is_none());
-        if counted.clone().count() < self.sizes.grants_per_repository_max {
+        if counted.clone().count() < self.internal_limits.grants_per_repository_max {
             return;
         }
         tracing::debug!(target: LIMIT_REACHED_LOG_TARGET, "the limit on grants is reached");
@@ -397,10 +397,10 @@ impl FactTable {
         self.bytes = 0;
         self.scopes.retain(|scope, facts| {
             facts.retain(|subject, fact| keep(scope, subject, fact));
-            let sizes = facts
+            let text_lengths = facts
                 .iter()
                 .map(|(subject, fact)| text_bytes(scope, subject, fact));
-            self.bytes += sizes.sum::<usize>() + facts.len() * FACT_OVERHEAD_BYTES;
+            self.bytes += text_lengths.sum::<usize>() + facts.len() * FACT_OVERHEAD_BYTES;
             !facts.is_empty()
         });
     }
@@ -435,8 +435,8 @@ pub(super) fn text_bytes(scope: &Scope, subject: &Subject, fact: &Fact) -> usize
 mod tests {
     use super::*;
 
-    const BYTES_MAX: usize = Sizes::DEFAULT.facts_bytes_max;
-    const GRANTS_MAX: usize = Sizes::DEFAULT.grants_per_repository_max;
+    const BYTES_MAX: usize = InternalLimits::DEFAULT.facts_bytes_max;
+    const GRANTS_MAX: usize = InternalLimits::DEFAULT.grants_per_repository_max;
 
     const DAY: Duration = Duration::from_secs(24 * 3600);
     const UNSET_CREDENTIALS_TTL: Option<Duration> = None;
@@ -650,7 +650,7 @@ mod tests {
                 resolves_to(2),
             );
             put(&mut table, "a", older, resolves_to(1));
-            table.sizes.facts_bytes_max = table.bytes - 1;
+            table.internal_limits.facts_bytes_max = table.bytes - 1;
             table.evict(|candidate| *candidate == digest(1), none_in_use);
             assert!(table.scopes().is_empty());
         }
@@ -665,7 +665,7 @@ mod tests {
             let fact = Fact::confirmed(FactValue::Blob(digest, 1), at(2));
             put(&mut table, "a", Subject::Manifest(digest), fact);
         }
-        table.sizes.facts_bytes_max = table.bytes / 2;
+        table.internal_limits.facts_bytes_max = table.bytes / 2;
         table.evict(|digest| *digest != Digest::Sha256(hash(0)), none_in_use);
         assert!(!table.is_over_limit());
         assert!(table.get(&scope("a"), &block).is_some());
@@ -682,7 +682,7 @@ mod tests {
                 granted_at(1 + number as u64),
             );
         }
-        table.sizes.facts_bytes_max = table.bytes / 2;
+        table.internal_limits.facts_bytes_max = table.bytes / 2;
         let is_on_node = |_: &Digest| false;
         table.evict(is_on_node, |_, subject| *subject == access(0));
         assert!(table.get(&scope("a"), &access(0)).is_some());

@@ -16,7 +16,7 @@ use std::time::Duration;
 use darter_common::clock::WallTime;
 use darter_common::expiring::Expiring;
 use darter_common::image::Manifest;
-use darter_common::sizes::Sizes;
+use darter_common::sizes::InternalLimits;
 use darter_config::{Redacted, WhenRegistryDown};
 use darter_facts::FactStore;
 use darter_facts::access::{
@@ -102,10 +102,10 @@ impl OutageGrants {
         facts: Arc<FactStore>,
         secrets: &[Redacted<Vec<u8>>],
         credentials_ttl: Option<Duration>,
-        sizes: &Sizes,
+        internal_limits: &InternalLimits,
     ) -> Self {
         Self {
-            hasher: Arc::new(PasswordHasher::new(secrets, facts.clone(), sizes)),
+            hasher: Arc::new(PasswordHasher::new(secrets, facts.clone(), internal_limits)),
             facts,
             credentials_ttl,
             parents: Expiring::new(PARENTS_MAX, Duration::MAX),

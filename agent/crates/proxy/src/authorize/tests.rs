@@ -45,9 +45,9 @@ fn authorizer(upstream: Arc<Upstream>) -> Authorizer {
         facts.into(),
         &[secret],
         Some(CREDENTIALS_TTL),
-        &Sizes {
+        &InternalLimits {
             credentials_hash_memory_kib: 8,
-            ..Sizes::DEFAULT
+            ..InternalLimits::DEFAULT
         },
     )
 }

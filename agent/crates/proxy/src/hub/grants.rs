@@ -11,7 +11,7 @@ use std::time::Duration;
 use darter_common::expiring::Expiring;
 use darter_common::headers::fits_in_cache_entry;
 use darter_common::lock::lock;
-use darter_common::sizes::{LIMIT_REACHED_LOG_TARGET, Sizes};
+use darter_common::sizes::{InternalLimits, LIMIT_REACHED_LOG_TARGET};
 use darter_upstream::{Auth, CredentialHash, UpstreamRequest};
 use http::Uri;
 use tokio::sync::Semaphore;
@@ -49,10 +49,13 @@ pub(crate) struct HubGrants {
 }
 
 impl HubGrants {
-    pub(crate) fn new(sizes: &Sizes) -> Self {
+    pub(crate) fn new(internal_limits: &InternalLimits) -> Self {
         Self {
-            files: Mutex::new(GrantCache::new(sizes.hub_grants_max)),
-            prepared: Arc::new(Expiring::new(sizes.hub_grants_max, PREPARATION_INTERVAL)),
+            files: Mutex::new(GrantCache::new(internal_limits.hub_grants_max)),
+            prepared: Arc::new(Expiring::new(
+                internal_limits.hub_grants_max,
+                PREPARATION_INTERVAL,
+            )),
             preparations: BackgroundTasks::new(PREPARATIONS_MAX),
             listing_permits: Semaphore::new(LISTINGS_IN_MEMORY_MAX),
         }

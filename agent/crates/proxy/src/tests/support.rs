@@ -10,7 +10,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use bytes::Bytes;
 use darter_common::metrics::Metrics;
-use darter_common::sizes::Sizes;
+use darter_common::sizes::InternalLimits;
 use darter_config::{HostNames, WhenRegistryDown};
 use darter_exchange::pull::{
     BlobRequest, BlobStream, ClientIdentity, CorruptionEvidence, PullError, ReadIntent, TaskNames,
@@ -91,9 +91,9 @@ pub(super) fn mirror_of(registry: String) -> ProxySettings {
         when_registry_down: WhenRegistryDown::Seen.into(),
         credentials_ttl: Some(CREDENTIALS_TTL),
         credential_providers: None,
-        sizes: Sizes {
+        internal_limits: InternalLimits {
             credentials_hash_memory_kib: 8,
-            ..Sizes::DEFAULT
+            ..InternalLimits::DEFAULT
         },
         secrets: vec![Redacted::new(b"secret".into())],
         grant_sharing: None,

@@ -1,7 +1,8 @@
 //! Lets the agent know when containerd will not fall back to a registry. containerd has a
 //! `hosts.toml` for each registry, which lists that registry's mirrors. The file *excludes* the
-//! registry if none of its hosts is the registry itself with the capability `resolve`. containerd
-//! then never asks the registry for a tag, even after all mirrors have failed.
+//! registry if neither a `[host]` table nor its `server` (by default the registry) is the registry
+//! itself with the capability `resolve`. containerd then never asks the registry for a tag, even
+//! after all mirrors have failed.
 //!
 //! The agent may get the registry's images from a pull-through cache. While only that cache is
 //! down, the agent normally fails the request for a tag. containerd then falls back to the

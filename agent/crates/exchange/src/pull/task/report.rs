@@ -105,7 +105,7 @@ impl PullIo {
             // This is the greatest offset that a client can have reached in the unverified blob.
             let resume_offset_max = wrong_bytes::resume_offset_max(
                 self.pull_handle().blob.geometry(),
-                pulls.size_thresholds(),
+                pulls.internal_limits(),
             );
             pulls
                 .integrity
