@@ -129,9 +129,9 @@ fn parse_owner(text: &str) -> Result<(u32, u32), String> {
     numbers.ok_or_else(|| "expected two numbers, as in 65532:65532".to_owned())
 }
 
-/// Changes the owner recursively, without following links. The previous pod's agent may be using
-/// the cache, so files can vanish meanwhile. Files that already have the right owner are not
-/// touched. This function also sets the mode of `directory` to `CACHE_MODE`.
+/// Changes the owner recursively, without following links inside the directory. The previous pod's
+/// agent may be using the cache, so files can vanish meanwhile. Files that already have the right
+/// owner are not touched. This function also sets the mode of `directory` to `CACHE_MODE`.
 fn set_cache_owner_and_mode(owner: (u32, u32), directory: &Path) -> io::Result<()> {
     let mut folders = vec![directory.to_owned()];
     while let Some(folder) = folders.pop() {

@@ -22,8 +22,8 @@ pub fn looks_like_secret(text: &str) -> bool {
     is_padded_base64 || text.contains('\n') || text.contains("-----BEGIN")
 }
 
-/// Returns whether a value that should be a file's path could be a password, a token or a key. That
-/// includes a bare name such as `token`, unless such a file exists.
+/// Returns whether a value that should be a file's path could be a password, a token or a key. A
+/// bare name such as `token` could be one, unless such a file exists.
 #[must_use]
 pub fn may_be_secret_not_path(path: &Path) -> bool {
     let text = path.to_string_lossy();

@@ -15,11 +15,11 @@
 //! File names are derived only from digests (rule S11 in docs/dev/requirements.md). In this module,
 //! `digest` is a task's ID, `TaskId::digest`, which is not always the digest of the task's bytes.
 //!
-//! Each directory is opened one component at a time without following links. The top directory,
-//! `partial/`, `blobs/` and the subdirectories of those two must belong to the agent's user and
-//! must not be writable by others (S5). One process at a time holds the lock on the top directory.
-//! Only the top directory stays open. Subdirectories are opened for each use, so they can be
-//! recreated if someone empties the cache while the agent runs.
+//! Each directory below the top one is opened one component at a time without following links. The
+//! top directory, `partial/`, `blobs/` and the subdirectories of those two must belong to the
+//! agent's user and must not be writable by others (S5). One process at a time holds the lock on
+//! the top directory. Only the top directory stays open. Subdirectories are opened for each use, so
+//! they can be recreated if someone empties the cache while the agent runs.
 //!
 //! [`super::listing`] lists the files. [`super::journal`] and [`super::partial`] handle their
 //! contents.
@@ -606,7 +606,7 @@ pub fn directory_problem(path: &Path) -> Option<String> {
     }
 }
 
-/// Treats anything but a regular file, in particular a link, as missing.
+/// Fails for anything but a regular file. A link counts as missing.
 fn require_regular_file(opened: rustix::io::Result<OwnedFd>) -> io::Result<File> {
     let not_regular = || io::Error::new(io::ErrorKind::NotFound, "the path is not a regular file");
     let file = match opened {

@@ -64,9 +64,10 @@ impl FollowedResponse {
             && destination.is_none_or(|destination| self.has_reached(destination))
     }
 
-    /// Returns whether the redirects have led to or through `destination`. The destination may have
-    /// been learnt from a HEAD. Some servers answer a HEAD themselves, and redirect only a GET to
-    /// their storage. The GET then only passes through the destination.
+    /// Returns whether the redirects have led to `destination`, either as the final URL or as the
+    /// last one on the requested server. The destination may have been learnt from a HEAD. Some
+    /// servers answer a HEAD themselves, and redirect only a GET to their storage. The GET then
+    /// only passes through the destination.
     fn has_reached(&self, destination: &str) -> bool {
         is_at(&self.url, destination) || is_at(&self.last_url_on_requested_server, destination)
     }

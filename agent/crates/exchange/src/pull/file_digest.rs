@@ -80,8 +80,8 @@ pub(super) struct FileDigestVerifier {
     /// The state of the hash before the chunks of `job` and those that are `waiting`.
     hasher: BlobHasher,
     /// The part that the client is reading. It is `None` unless all of the client's bytes of that
-    /// part are read through the cache. That includes a piece that the client gets while it is
-    /// still arriving from the upstream.
+    /// part are read through the cache. A piece that the client gets while it is still arriving
+    /// from the upstream counts as read through the cache.
     cached_part: Option<CachedPart>,
     /// The midstates that hashing has yielded for `cached_part`, until `end_part` stores them.
     new_midstates: BTreeMap<PieceIndex, PieceMidstates>,

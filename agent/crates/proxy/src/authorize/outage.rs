@@ -2,8 +2,10 @@
 //! client in an outage.
 //!
 //! Facts identify credentials only by slow, keyed hashes, their *names* (see `grantee_names`).
-//! One set of credentials has one name under each of the cluster's secrets. Because the hash is
-//! slow, a grant or refusal may have to wait in the background until its names are known.
+//! Under each of the cluster's secrets, one set of credentials has a name in each repository, and
+//! another for the registry as a whole. A `GranteeName` has both, for one secret and one
+//! repository. Because the hash is slow, a grant or refusal may have to wait in the background
+//! until its names are known.
 //!
 //! An *identity* (`OutageIdentity`) stands for the clients with the same credentials, whichever
 //! token they currently have. An *untraced token* is a token whose credentials the agent does not

@@ -113,7 +113,7 @@ pub(super) fn redirect_to_commit_if_needed(
 
 /// Returns whether the client might append this response to an earlier, partial download from the
 /// same branch. Such a client must get no stale response, which could be from an older commit than
-/// that download. That includes a client that the user may run again to resume, even if this
+/// that download. The same holds for a client that the user may run again to resume, even if this
 /// request has no `Range`: the later run would append newer bytes to the stale ones.
 pub(super) fn may_mix_commits(client_request: &ClientRequest) -> bool {
     let resumes = client_request.has_any_header(&[RANGE])

@@ -3,7 +3,7 @@
 //! version is known.
 //!
 //! For an output file NAME, `NAME.darter-part` has the bytes so far, and `NAME.darter-state` says
-//! which download they belong to. That includes their *version*: the upstream's entity tag or
+//! which download they belong to. It also records their *version*: the upstream's entity tag or
 //! modification date. A separate thread writes and hashes, because disk I/O blocks.
 //!
 //! The module `part` manages these two files. The module `own` opens files safely in a directory
