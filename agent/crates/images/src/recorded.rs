@@ -89,7 +89,6 @@ pub(crate) fn record_shared_image(fact_store: &FactStore, image: &Image) {
     );
     for item in &image.contents {
         let digest = item.digest;
-        // A `ManifestInfo` describes a manifest, whether or not a tag names it.
         match item.to_manifest_info() {
             Some(resolved) => record(Subject::Manifest(digest), FactValue::Manifest(resolved)),
             None => record(Subject::Blob(digest), FactValue::Blob(digest, item.length)),

@@ -20,11 +20,12 @@ use http::{HeaderMap, HeaderValue, Response, StatusCode};
 /// range at a time.
 const RANGES_MAX: usize = darter_swarm::scatter::RUNS_MAX;
 
-/// Requests for ranges of a file, up to this total length, may share one *access check*: the
-/// request with which the agent asks the upstream whether the client may read the file, and which
-/// version the file has. The response to such a request starts only once all its bytes have
-/// arrived, unless that takes too long (see `open::open_ranges`). So if the file has changed since
-/// the check, the agent finds out before the response starts, and does not have to break it off.
+/// A request is *short* if its ranges add up to at most this many bytes. Short requests for a file
+/// may share one *access check*: the request with which the agent asks the upstream whether the
+/// client may read the file, and which version the file has. The response to a short request starts
+/// only once all its bytes have arrived, unless that takes too long (see `open::open_ranges`). So
+/// if the file has changed since the check, the agent finds out before the response starts, and
+/// does not have to break it off.
 pub(crate) const SHORT_RANGES_BYTES_MAX: u64 = 1 << 20;
 
 /// A parsed `Range` header, not yet resolved against a length.

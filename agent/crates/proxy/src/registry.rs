@@ -403,7 +403,6 @@ async fn serve_and_record_manifest(request: &RegistryRequest<'_>) -> Outcome {
     {
         return Err(UpstreamError::InvalidResponse("it is no manifest").into());
     }
-    // `manifest_info` describes the served manifest, even if it was requested by digest.
     // `item_by_digest` is `None` in a request for a tag, which may resolve to any digest.
     let matches_request = |digest| {
         request

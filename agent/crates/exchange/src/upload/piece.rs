@@ -46,9 +46,9 @@ impl Uploader {
             pieces.count = 1;
         }
         let use_turn = |reply| PeerRequest::UseTurn(peer, task, ticket, pieces, reply);
-        // A refusal has the `ErrorKind` for which this node is to blame, if any. `Err(Some(_))`
-        // means that it lacks the first piece, and `Err(None)` that it is only busy. The peer is
-        // also told `Busy` if the node's loop has ended.
+        // The node's loop refuses with `Err(Some(_))` if this node lacks the first piece, and with
+        // `Err(None)` if it is only busy. The peer is also told `Busy` if the node's loop has
+        // ended.
         let permit = match self.node_queue.ask(use_turn).await.unwrap_or(Err(None)) {
             Ok(permit) => permit,
             Err(None) => return with_member_timeout(stream.send_last(&PieceReply::Busy)).await,

@@ -57,7 +57,6 @@ pub(crate) fn known_manifest_type(headers: &HeaderMap) -> Option<ManifestType> {
 }
 
 /// Returns the digest, length and type of the manifest in a response, if the type is known.
-/// Despite its name, `ManifestInfo` is also used for a manifest that was requested by digest.
 pub(crate) fn described_manifest(
     digest: Digest,
     length: u64,

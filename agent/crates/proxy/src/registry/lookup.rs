@@ -117,8 +117,7 @@ async fn find_in_order(
         return find_with_own_grant(request, &query, needs_get_grant).await;
     };
     // The shared grant for this tag or digest and these credentials has a home, which stores the
-    // grant with the manifest's digest, length and type. Those three are called `manifest_info`,
-    // even in a request by digest.
+    // grant with the manifest's digest, length and type.
     let grant_query = sharing.grant_query(&query, upstream_request, needs_get_grant);
     let tags = &request.state.tags;
     let Some((manifest_info, granted_at)) = tags.query_home(&grant_query).await else {
