@@ -242,8 +242,8 @@ impl<F: FnOnce(Bytes, bool)> BodyCopy<F> {
 
     /// Calls `finish`, unless the body is shorter than its announced length.
     fn end(&mut self) {
-        let has_announced_length = self.remaining_bytes.unwrap_or(0) == 0;
-        if has_announced_length && let Some(finish) = self.finish.take() {
+        let is_cut_short = self.remaining_bytes.is_some_and(|bytes| bytes > 0);
+        if !is_cut_short && let Some(finish) = self.finish.take() {
             finish(std::mem::take(&mut self.bytes).freeze(), self.is_whole);
             self.reservations.clear();
         }

@@ -113,8 +113,7 @@ pub enum StoreError {
 }
 
 impl StoreError {
-    /// Returns whether the disk is at fault. The caller then continues without the cache and does
-    /// not blame a peer.
+    /// Returns whether the disk is at fault. The caller then does not blame a peer.
     #[must_use]
     pub fn is_disk_at_fault(&self) -> bool {
         matches!(

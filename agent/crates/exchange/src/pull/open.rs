@@ -43,12 +43,12 @@ impl TruncationWatch {
 }
 
 /// Opens a range of a blob, a part or an *excerpt*, which is a second task with a blob's bytes in
-/// small pieces. For a part, `whole_file_download` counts the bytes of all parts of its file or
+/// small pieces. For a part, `enclosing_file_download` counts the bytes of all parts of its file or
 /// layer. A [`TruncationWatch`] is returned if the range is read from a pull.
 pub(super) async fn find_or_pull(
     pulls: &Arc<Pulls>,
     request: BlobRequest,
-    whole_file_download: Option<Arc<Download>>,
+    enclosing_file_download: Option<Arc<Download>>,
 ) -> Result<(BlobStream, Option<TruncationWatch>), PullError> {
     let BlobRequest { task, length, .. } = request;
     let range = request.range.clone();
@@ -93,7 +93,7 @@ pub(super) async fn find_or_pull(
             length,
             ranges: &needed_ranges,
             client: Some(PullClient::new(request.upstream_request.clone())),
-            whole_file_download: whole_file_download.clone(),
+            enclosing_file_download: enclosing_file_download.clone(),
             pulls_max: PULLS_MAX,
         };
         let handle = match running::join_or_start(pulls, demand).await {
@@ -117,7 +117,7 @@ pub(super) async fn find_or_pull(
         // A runtime repeats a request after a 429, but curl and wget do not. So the reader of a
         // file (as opposed to a layer) waits for a short rate limit to end, instead of failing. So
         // does the reader of any part, even a part of a layer.
-        let is_part = whole_file_download.is_some();
+        let is_part = enclosing_file_download.is_some();
         if request.is_file || is_part {
             reader.wait_out_short_rate_limits();
         }
@@ -168,7 +168,8 @@ pub(super) async fn find_or_pull_from_peers(
         length,
         ranges: &needed_ranges,
         client: None,
-        whole_file_download: None,
+        // The task is not a part or a segment of a larger file.
+        enclosing_file_download: None,
         pulls_max: PULLS_MAX,
     };
     let handle = running::join_or_start(pulls, demand).await?;

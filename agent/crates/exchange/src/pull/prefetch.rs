@@ -258,7 +258,8 @@ async fn fetch(
         ranges: from_ref(whole),
         client,
         // The task is the layer itself, and not a part of a larger file.
-        whole_file_download: None,
+        // The task is not a part or a segment of a larger file.
+        enclosing_file_download: None,
         pulls_max: PULLS_MAX_FOR_BACKGROUND,
     };
     let guard = match running::join_or_start(pulls, demand).await {

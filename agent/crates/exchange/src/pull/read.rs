@@ -184,7 +184,8 @@ async fn fetch_ahead(
         length: first_request.length,
         ranges: &missing,
         client: Some(PullClient::new(request.upstream_request.clone())),
-        whole_file_download: None,
+        // Only a part or a segment counts its bytes towards the download of a larger file.
+        enclosing_file_download: None,
         pulls_max: PULLS_MAX,
     };
     let handle = running::join_or_start(pulls, demand).await.ok()?;

@@ -61,8 +61,8 @@ impl Pulls {
         task: TaskId,
         length: u64,
     ) -> Result<bool, PullError> {
-        let whole_file_download = None;
-        self.fetch_from_peers_counting_towards(task, length, whole_file_download)
+        let enclosing_file_download = None;
+        self.fetch_from_peers_counting_towards(task, length, enclosing_file_download)
             .await
     }
 
@@ -85,19 +85,19 @@ impl Pulls {
     }
 
     /// Fetches a task from peers only. If the task is a segment of a file of unknown length,
-    /// `whole_file_download` is the state that the pulls of that file share, such as their count of
-    /// bytes.
+    /// `enclosing_file_download` is the state that the pulls of that file share, such as their
+    /// count of bytes.
     pub(super) async fn fetch_from_peers_counting_towards(
         self: &Arc<Self>,
         task: TaskId,
         length: u64,
-        whole_file_download: Option<Arc<Download>>,
+        enclosing_file_download: Option<Arc<Download>>,
     ) -> Result<bool, PullError> {
         // A layer that only container runtimes have requested may be left out of the cache. A
         // request without a client counts as not from a runtime, so the layer is stored.
         let client = None;
         self.reads.record_whether_client_is_runtime(task, client);
-        let is_segment = whole_file_download.is_some();
+        let is_segment = enclosing_file_download.is_some();
         if self.find_complete(&task).is_some() {
             return Ok(true);
         }
@@ -112,7 +112,7 @@ impl Pulls {
             ranges: from_ref(whole),
             // Without a client's request, the pull does not contact the upstream.
             client: None,
-            whole_file_download,
+            enclosing_file_download,
             // Like a prefetch, this starts only while fewer than half of the allowed pulls are
             // running. The other half is reserved for clients' requests.
             pulls_max: PULLS_MAX_FOR_BACKGROUND,

@@ -184,7 +184,7 @@ pub(super) struct Demand<'a> {
     pub(super) client: Option<PullClient>,
     /// The download of the whole file, if the task is one slice of it: a part (see `parts`) or a
     /// segment (see `segments`).
-    pub(super) whole_file_download: Option<Arc<Download>>,
+    pub(super) enclosing_file_download: Option<Arc<Download>>,
     /// This demand starts no new pull if the node already runs this many.
     pub(super) pulls_max: usize,
 }
@@ -263,10 +263,10 @@ async fn start(pulls: &Arc<Pulls>, demand: Demand<'_>) -> Result<Arc<PullHandle>
         rate_limited: Notify::new(),
         arriving: ArrivingPieces::default(),
         began_with_ranges: !demand.wants_whole_blob(),
-        is_slice_of_file: demand.whole_file_download.is_some(),
+        is_slice_of_file: demand.enclosing_file_download.is_some(),
         verifies_before_stream: context.store.verifies_before_stream(),
         download: demand
-            .whole_file_download
+            .enclosing_file_download
             .unwrap_or_else(|| Download::new(&context.limits)),
         piece_log: PieceLog::default(),
         has_client_received_bytes: AtomicBool::new(false),

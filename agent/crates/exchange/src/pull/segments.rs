@@ -324,9 +324,9 @@ impl SegmentDelivery {
             }
             if attempts < PEER_ATTEMPTS_MAX {
                 attempts += 1;
-                let whole_file_download = Some(self.file.download.clone());
+                let enclosing_file_download = Some(self.file.download.clone());
                 match pulls
-                    .fetch_from_peers_counting_towards(segment, length, whole_file_download)
+                    .fetch_from_peers_counting_towards(segment, length, enclosing_file_download)
                     .await
                 {
                     // The client has received nothing yet. So after this error, the proxy can still

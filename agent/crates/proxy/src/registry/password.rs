@@ -21,8 +21,8 @@ use crate::adapter::Services;
 use crate::authorize::{IdentityProof, OutageIdentity, Repository};
 use crate::outage::RouteInfo;
 
-/// How long a client waits for the test of its password. While the registry is down, the test is
-/// repeated until this time is over.
+/// How long a client waits for the test of its password. While the registry is down or
+/// rate-limiting, the test is repeated until this time is over.
 const TEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The delay before a test is repeated.
@@ -238,7 +238,7 @@ async fn run_test_with_timeout(
 }
 
 /// Returns whether the password passes the test, or `None` if the response does not tell. The test
-/// is repeated for as long as it gets no response, or one that indicates an outage.
+/// is repeated for as long as it gets no response, or one that indicates an outage or a rate limit.
 async fn run_test(
     services: &Services,
     registry: &Repository,

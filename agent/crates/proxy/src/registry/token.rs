@@ -355,10 +355,15 @@ impl TokenRequest<'_> {
     /// with the request's credentials.
     fn substitute_token(&self, form: &TokenForm) -> Option<Reply> {
         let password = form.upstream_request.headers.get(AUTHORIZATION);
-        let is_basic = password.is_none_or(|value| value.as_bytes().starts_with(b"Basic "));
+        let is_basic_or_absent =
+            password.is_none_or(|value| value.as_bytes().starts_with(b"Basic "));
         let names_repository =
             !form.repository_names.is_empty() || !self.target.repository_name.is_empty();
-        if !(self.identity(form).is_some() && form.is_pull_only && is_basic && names_repository) {
+        if !(self.identity(form).is_some()
+            && form.is_pull_only
+            && is_basic_or_absent
+            && names_repository)
+        {
             return None;
         }
         let token = self
