@@ -67,7 +67,7 @@ pub enum CliCommand {
         #[command(subcommand)]
         command: NodeCommand,
     },
-    /// Run the steps of the Helm chart's containers.
+    /// Helper commands that the Helm chart's containers run.
     Pod {
         /// The subcommand to run.
         #[command(subcommand)]
@@ -85,7 +85,7 @@ pub enum CliCommand {
     Preheat(PreheatArgs),
     /// Show or wait for the images and models that nodes must always have.
     Hold(HoldArgs),
-    /// List the cluster's images, and who could start them in an outage.
+    /// List the cluster's images, and which clients could pull them in an outage.
     Images(ImagesArgs),
     /// Make the cluster resolve an image's tag at the registry again.
     Forget(ForgetArgs),

@@ -72,8 +72,8 @@ pub struct Swarm {
     leases: Leases,
     introductions: Introductions,
     zones: Zones,
-    /// Members with complaints against them. Only these few can be banned, or hidden from a
-    /// complainant (`blame`).
+    /// Members against which there have been complaints. Only these few can be banned, or hidden
+    /// from a complainant (`blame`).
     blamed: BTreeSet<NodeId>,
     pauses: Pauses,
     other_homes: OtherHomes,
@@ -98,7 +98,7 @@ struct MemberState {
     knows_of_other_zones: bool,
     /// Whether the member's last PullPiece asked for only some pieces (`Mark::Only`), or said that
     /// the registry may allow it just one more request (`Mark::Last`).
-    may_pull_partially: bool,
+    might_not_pull_all_pieces: bool,
     /// The member's pieces. `None` if it has none or the piece layout is unknown.
     have: Option<Bitmap>,
     /// When the member first registered.
@@ -352,7 +352,7 @@ impl Swarm {
         // These are not named to the caller: itself, those that have failed it, and banned members.
         let hidden_members = self.members_hidden_from(from, now);
         if let Some(member) = self.members.get_mut(&from) {
-            member.may_pull_partially =
+            member.might_not_pull_all_pieces =
                 Mark::Only.is_on(&request.lacking) || Mark::Last.is_on(&request.lacking);
         }
         // This adds the pieces that the caller can get within its zone. It is `None` if all members
@@ -697,8 +697,8 @@ impl Swarm {
             let is_leased = self
                 .leases
                 .is_leased_to_anyone_except(piece, &BTreeSet::new());
-            // If the first holder of a piece has no lease for it, the piece was in that holder's
-            // cache, so the time of any earlier fetch is forgotten.
+            // If a piece gets its first holder while nobody has a lease for it, the piece was in
+            // that holder's cache, so the time of any earlier fetch is forgotten.
             if is_leased || self.holder_counts[piece.0 as usize] == 0 {
                 self.fetched_at[piece.0 as usize] = is_leased.then_some(now);
             }
@@ -737,7 +737,7 @@ impl Swarm {
     /// `PIECES_SERVED_AHEAD_MAX` other pieces first, each of which takes about `spread_time`. That
     /// number is halved, because a piece with one holder spreads sooner than others: with each turn
     /// that the fetcher gives a peer, it suggests a piece that no neighbour has.
-    pub(super) fn pass_on_timeout(&self) -> Duration {
+    pub(super) fn withhold_timeout(&self) -> Duration {
         self.tuning
             .withhold_timeout_min
             .max(self.spread_time * (PIECES_SERVED_AHEAD_MAX / 2))

@@ -34,7 +34,7 @@ impl Swarm {
             return;
         };
         // This is how long an honest fetcher may take to pass a piece on to a second member.
-        let timeout = self.pass_on_timeout();
+        let timeout = self.withhold_timeout();
         // A member that had registered before the fetch has been able to get the piece since the
         // fetch, so its wait counts from then. For a member that has registered later, the wait
         // counts from its first call that lists the piece as lacking, at `overdue_since`. A piece

@@ -239,9 +239,9 @@ fn trust_agent_ca(
     let is_inherited = hosts.inherited_from().is_some();
     // containerd's lookup prefers a directory with a name like `example.org_5000_` to
     // `example.org:5000`. If the former exists, it needs the CA too.
-    if hosts.own_folder != certs_dir.join(name) {
+    if hosts.folder_to_write != certs_dir.join(name) {
         plan.files.push(DesiredFile::wholly_owned(
-            hosts.own_folder.join(AGENT_CERT_FILE),
+            hosts.folder_to_write.join(AGENT_CERT_FILE),
             certificate.to_owned(),
         ));
     }
@@ -252,7 +252,7 @@ fn trust_agent_ca(
     if !hosts.is_from_toml && (!is_inherited || document.is_empty()) {
         return Ok(());
     }
-    let path = hosts.own_folder.join(HOSTS_FILE);
+    let path = hosts.folder_to_write.join(HOSTS_FILE);
     let is_url_intercepted = |url: &str| {
         let rest = url.split_once("://").map_or(url, |(_, rest)| rest);
         let host = rest

@@ -39,12 +39,12 @@ pub(super) const DEFAULT_FOLDER: &str = "_default";
 #[derive(Debug)]
 pub(super) struct HostsConfig {
     /// The registry's own directory, which may not exist.
-    pub(super) own_folder: PathBuf,
+    pub(super) folder_to_write: PathBuf,
     /// The directory that the settings were read from, if any. It may be `_default`, or lie in a
     /// later directory of `config_path`.
-    pub(super) source_folder: Option<PathBuf>,
+    pub(super) folder_read_from: Option<PathBuf>,
     /// Whether a `hosts.toml` was read, and all of `document` comes from it. If not, `document` is
-    /// empty, or some of it is derived from the certificate files in `source_folder`.
+    /// empty, or some of it is derived from the certificate files in `folder_read_from`.
     pub(super) is_from_toml: bool,
     pub(super) document: DocumentMut,
     /// The permissions for a new `hosts.toml`. A copy gets those of the file that it inherits from,
@@ -73,20 +73,20 @@ impl HostsConfig {
             .collect();
         let folders =
             std::iter::once(first_folder).chain(later_folders.iter().map(PathBuf::as_path));
-        let source_folder = folders
+        let folder_read_from = folders
             .flat_map(|folder| names.iter().map(|name| folder.join(name)))
             .find(|candidate| root.rooted_path(candidate).exists());
         let mut config = Self {
-            own_folder: first_folder.join(name),
-            source_folder: None,
+            folder_to_write: first_folder.join(name),
+            folder_read_from: None,
             is_from_toml: false,
             document: DocumentMut::new(),
             file_mode: atomic_file::PUBLIC_MODE,
         };
-        let Some(source_folder) = source_folder else {
+        let Some(folder_read_from) = folder_read_from else {
             return Ok(config);
         };
-        let file = source_folder.join(HOSTS_FILE);
+        let file = folder_read_from.join(HOSTS_FILE);
         match root.read(&file)?.filter(|text| !text.is_empty()) {
             Some(text) => {
                 config.is_from_toml = true;
@@ -98,7 +98,7 @@ impl HostsConfig {
                 // <https://github.com/containerd/containerd/blob/v1.7.31/remotes/docker/config/hosts.go>
                 if !config.document.contains_key("host") {
                     for (key, paths) in
-                        settings_from_certificate_files(root, &source_folder)?.iter()
+                        settings_from_certificate_files(root, &folder_read_from)?.iter()
                     {
                         if !config.document.contains_key(key) {
                             config.document.insert(key, paths.clone());
@@ -107,22 +107,22 @@ impl HostsConfig {
                     }
                 }
             }
-            None => config.document = settings_from_certificate_files(root, &source_folder)?,
+            None => config.document = settings_from_certificate_files(root, &folder_read_from)?,
         }
-        if source_folder.parent() == Some(first_folder)
-            && (name == DEFAULT_FOLDER || !source_folder.ends_with(DEFAULT_FOLDER))
+        if folder_read_from.parent() == Some(first_folder)
+            && (name == DEFAULT_FOLDER || !folder_read_from.ends_with(DEFAULT_FOLDER))
         {
             // The registry already has its own directory below the first directory of
             // `config_path`.
-            config.own_folder.clone_from(&source_folder);
+            config.folder_to_write.clone_from(&folder_read_from);
         } else {
             // The settings come from `_default` or from a later directory of `config_path`, and
             // will be copied to a new directory.
-            make_certificate_paths_absolute(config.document.as_table_mut(), &source_folder);
+            make_certificate_paths_absolute(config.document.as_table_mut(), &folder_read_from);
             config.file_mode = fs::metadata(root.rooted_path(&file))
                 .map_or(config.file_mode, |meta| meta.permissions().mode() & 0o777);
         }
-        config.source_folder = Some(source_folder);
+        config.folder_read_from = Some(folder_read_from);
         Ok(config)
     }
 
@@ -138,12 +138,12 @@ impl HostsConfig {
         }
     }
 
-    /// Returns `source_folder`, if it is not the registry's own directory. containerd uses only the
-    /// first directory that it finds, so creating `folder` would shadow `source_folder`.
+    /// Returns `folder_read_from`, if it is not the registry's own directory. containerd uses only
+    /// the first directory that it finds, so creating `folder` would shadow `folder_read_from`.
     pub(super) fn inherited_from(&self) -> Option<&Path> {
-        self.source_folder
+        self.folder_read_from
             .as_deref()
-            .filter(|source| *source != self.own_folder)
+            .filter(|source| *source != self.folder_to_write)
     }
 }
 

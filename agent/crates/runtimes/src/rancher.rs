@@ -66,7 +66,7 @@ pub(super) fn generated_folder(kind: ContainerdFlavour) -> PathBuf {
 /// <https://github.com/k3s-io/docs/blob/116507ceb37fcbd1812c8c12734390d186bbc134/docs/installation/registry-mirror.md>
 pub(super) fn check_no_embedded_mirror(hosts: &HostsConfig) -> Result<(), Problem> {
     let owns_hosts_folder =
-        |kind: &ContainerdFlavour| hosts.own_folder.starts_with(generated_folder(*kind));
+        |kind: &ContainerdFlavour| hosts.folder_to_write.starts_with(generated_folder(*kind));
     let kinds = [ContainerdFlavour::K3s, ContainerdFlavour::Rke2];
     let Some(kind) = kinds
         .into_iter()

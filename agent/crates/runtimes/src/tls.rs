@@ -68,7 +68,7 @@ impl RuntimeTls {
         let found = registry_directories(root, folders).map(|(host, _)| host);
         for host in found.chain(configured.iter().cloned()) {
             if let Ok(hosts) = HostsConfig::find(root, first, others, &registry_name(&host)) {
-                self.add_from_hosts_toml(&host, &hosts.own_folder, &hosts.document);
+                self.add_from_hosts_toml(&host, &hosts.folder_to_write, &hosts.document);
             }
         }
     }

@@ -144,7 +144,7 @@ fn is_pulling_in(swarm: &Swarm, zone: Zone, call: &RequestWithZone<'_>) -> bool 
         .zones
         .members(zone)
         .filter_map(|node| swarm.members.get(&node));
-    // `may_pull_partially` means that the member might not pull every piece, for example because
-    // its last `PullPiece` asked for only some.
-    members.any(|member| member.is_pulling(call.now) && !member.may_pull_partially)
+    // `might_not_pull_all_pieces` means that the member might not pull every piece, for example
+    // because its last `PullPiece` asked for only some.
+    members.any(|member| member.is_pulling(call.now) && !member.might_not_pull_all_pieces)
 }

@@ -208,7 +208,7 @@ impl Swarm {
     ) {
         // An importer has as much time as a fetcher has to pass a piece on. (After that time, the
         // home blames a fetcher for withholding the piece.)
-        let expires_at = call.now + self.pass_on_timeout();
+        let expires_at = call.now + self.withhold_timeout();
         let Some(zone) = self.zones.get_mut(call.zone) else {
             return;
         };

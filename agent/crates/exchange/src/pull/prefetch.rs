@@ -258,7 +258,6 @@ async fn fetch(
         ranges: from_ref(whole),
         client,
         // The task is the layer itself, and not a part of a larger file.
-        // The task is not a part or a segment of a larger file.
         enclosing_file_download: None,
         pulls_max: PULLS_MAX_FOR_BACKGROUND,
     };

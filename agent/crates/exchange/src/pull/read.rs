@@ -116,8 +116,8 @@ impl Pulls {
     }
 }
 
-/// Opens several ranges. The fetching of all of them begins at once, so that they share requests to
-/// their upstream.
+/// Opens several ranges. Where possible, the fetching of all of them begins at once, so that they
+/// share requests to their upstream.
 async fn open_several(
     blob: RequestedBlob,
     ranges: Vec<Range<u64>>,
@@ -251,8 +251,8 @@ struct OtherCopy {
 }
 
 impl OtherCopy {
-    /// Returns the client's `bytes` unchanged. Before their last chunk is passed on, this copy is
-    /// compared with them.
+    /// Returns the client's `bytes` unchanged. When their last chunk has arrived, the comparison of
+    /// this copy with them begins.
     fn compare_with(self, bytes: BlobStream) -> BlobStream {
         let length = self.range.end - self.range.start;
         let state = (self, bytes, crc32fast::Hasher::new(), length);

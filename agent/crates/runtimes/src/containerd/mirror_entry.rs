@@ -41,14 +41,14 @@ pub(super) fn plan_registry_files(
         hosts.inherited_from()
     };
     let copy_note = inherited_from.map(|from| {
-        let own_folder = hosts.own_folder.display();
+        let folder_to_write = hosts.folder_to_write.display();
         let from = from.display();
         format!(
-            "{own_folder} begins as a copy of {from}, which no longer applies to {host}: make \
+            "{folder_to_write} begins as a copy of {from}, which no longer applies to {host}: make \
              future changes in both"
         )
     });
-    let folder = hosts.own_folder.clone();
+    let folder = hosts.folder_to_write.clone();
     plan_hosts_file_with_agent(setup, lookup, hosts, host, plan)?;
     plan.notes.extend(copy_note);
     link_below_unsplit_config_path(setup, lookup, &folder, Some(host), plan)
@@ -63,7 +63,7 @@ fn plan_hosts_file_with_agent(
     host: &HostPort,
     plan: &mut RuntimePlan,
 ) -> anyhow::Result<()> {
-    let path = hosts.own_folder.join(HOSTS_FILE);
+    let path = hosts.folder_to_write.join(HOSTS_FILE);
     let mut document = hosts.document;
     let agent_url = setup.agent_url();
     // A new file gets the key `server`, the registry's own URL, only if the arguments or the
@@ -138,8 +138,9 @@ pub(super) fn link_below_unsplit_config_path(
         let mut folders = lookup.folders.iter();
         folders.any(|folder| canonical(from) == canonical(&folder.join(DEFAULT_FOLDER)))
     };
-    // `source_folder` is the directory that containerd reads the registry's settings from, if any.
-    match (&existing.source_folder, host) {
+    // `folder_read_from` is the directory that containerd reads the registry's settings from, if
+    // any.
+    match (&existing.folder_read_from, host) {
         // The link exists already.
         (Some(from), _) if canonical(from) == canonical(target) => {}
         (Some(from), Some(host)) if !is_linked_default(from) => {

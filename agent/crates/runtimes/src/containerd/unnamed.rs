@@ -50,7 +50,7 @@ pub(super) fn plan(
     let root = &setup.host_fs;
     let agent_url = setup.agent_url();
     let mut default_settings = find_default_settings(setup, lookup)?;
-    let default_hosts_file = default_settings.own_folder.join(HOSTS_FILE);
+    let default_hosts_file = default_settings.folder_to_write.join(HOSTS_FILE);
     // This fails if k3s or RKE2 has put its own peer-to-peer mirror into the settings.
     rancher::check_no_embedded_mirror(&default_settings)?;
     if let Some(problem) = problem_with_default(&default_settings, &agent_url) {
@@ -64,7 +64,7 @@ pub(super) fn plan(
         return Ok(());
     }
     let is_default_in_last_folder =
-        default_settings.own_folder.parent() == lookup.folders.last().map(PathBuf::as_path);
+        default_settings.folder_to_write.parent() == lookup.folders.last().map(PathBuf::as_path);
     for (name, host) in registries_with_own_settings(setup, lookup)? {
         let settings = match lookup.find(root, &name) {
             Ok(settings) => settings,
@@ -98,12 +98,12 @@ pub(super) fn plan(
         plan.notes.push(format!("left out: {name}. {cause}"));
         // `_default` would shadow the registry's directory, which lies in a later directory of
         // `config_path`. A link beside `_default` keeps the registry's settings in effect.
-        if let Some(source_folder) = settings.inherited_from().filter(|source_folder| {
-            !is_default_in_last_folder && !source_folder.ends_with(DEFAULT_FOLDER)
+        if let Some(folder_read_from) = settings.inherited_from().filter(|folder_read_from| {
+            !is_default_in_last_folder && !folder_read_from.ends_with(DEFAULT_FOLDER)
         }) {
             plan.files.push(DesiredFile::symlink(
-                settings.own_folder.clone(),
-                source_folder,
+                settings.folder_to_write.clone(),
+                folder_read_from,
             ));
         }
     }
@@ -131,7 +131,7 @@ pub(super) fn plan(
     link_below_unsplit_config_path(
         setup,
         lookup,
-        &default_settings.own_folder,
+        &default_settings.folder_to_write,
         no_registry,
         plan,
     )
@@ -142,7 +142,8 @@ pub(super) fn plan(
 /// `_default` shadows all later directories of `config_path`, so it belongs in the last directory.
 /// It goes into the first directory instead in three cases:
 ///
-/// - The operator has yet to set `config_path`. containerd may then read only the first directory.
+/// - `config_path` is not set yet, so the list of directories is only the expected one. The value
+///   that the operator sets may have only its first directory.
 /// - The host has dockerd. The last directory may be /etc/docker/certs.d, where dockerd would read
 ///   `_default` too, and then ignore its own mirrors.
 /// - A directory before the last has a `_default` already.
@@ -158,7 +159,7 @@ fn find_default_settings(
     let may_use_last = |last_folder: &Path| {
         // `next_steps` is set if the operator must act before containerd reads the directories in
         // `lookup`.
-        let existing_default = settings.source_folder.as_deref();
+        let existing_default = settings.folder_read_from.as_deref();
         lookup.next_steps.is_none()
             && !has_docker
             && existing_default.is_none_or(|folder| folder.parent() == Some(last_folder))
@@ -174,15 +175,15 @@ fn find_default_settings(
 
 /// Returns why the agent cannot be added to `_default`, if there is a reason.
 fn problem_with_default(settings: &HostsConfig, agent_url: &str) -> Option<Problem> {
-    let source_folder = settings.source_folder.as_deref()?;
-    let file = source_folder.join(HOSTS_FILE);
+    let folder_read_from = settings.folder_read_from.as_deref()?;
+    let file = folder_read_from.join(HOSTS_FILE);
     // Without a `hosts.toml`, `document` is derived from the certificate files in the directory.
     if !settings.is_from_toml && !settings.document.is_empty() {
         return Some(Problem::new(
             format!(
                 "{} has certificates but no {HOSTS_FILE}. If darter wrote one, containerd would no \
                  longer notice added or removed certificates",
-                source_folder.display()
+                folder_read_from.display()
             ),
             format!(
                 "list them as ca and client in {}, or name each registry in the agent's \
@@ -245,8 +246,8 @@ fn reason_to_skip(
         return Some("It is on this host");
     }
     let paths = [
-        settings.own_folder.clone(),
-        settings.own_folder.join(HOSTS_FILE),
+        settings.folder_to_write.clone(),
+        settings.folder_to_write.join(HOSTS_FILE),
     ];
     if paths
         .iter()
@@ -256,9 +257,9 @@ fn reason_to_skip(
     }
     if !settings.is_from_toml
         && settings
-            .source_folder
+            .folder_read_from
             .as_ref()
-            .is_some_and(|source_folder| !source_folder.ends_with(DEFAULT_FOLDER))
+            .is_some_and(|folder_read_from| !folder_read_from.ends_with(DEFAULT_FOLDER))
     {
         return Some("With a hosts.toml, containerd would miss changes of its certificates");
     }

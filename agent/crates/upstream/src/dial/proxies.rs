@@ -217,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn the_variables_are_read_as_curl_reads_them() {
+    fn the_proxy_variables_are_read() {
         let proxy_a = Some("http://a:3128/".to_owned());
         let proxy_b = Some("https://b/".to_owned());
         for (variables, expected) in [
