@@ -180,8 +180,9 @@ impl Downloader {
         }
     }
 
-    /// Ends a running trial if the peers would have sent its pieces by now. The upstream has then
-    /// lost the trial. Returns the trial's last piece, by which the caller finds the run.
+    /// Ends a running trial if the peers would have sent its pieces in the time since its first
+    /// piece arrived. The upstream has then lost the trial. Returns the trial's last piece, by
+    /// which the caller finds the run.
     pub(super) fn end_trial_if_lost(&mut self, now: Instant) -> Option<PieceIndex> {
         let TrialState::Running(trial, run, Some(first_piece_at)) = self.trial else {
             return None;

@@ -48,7 +48,8 @@
 //! - `by_digest` finds and removes tasks by their digest, with the help of `split_tasks`, the list
 //!   of the blobs that were read in parts or through an excerpt. It also finds a blob's
 //!   *per-upstream copies*, each of which is shared only among the clients of one upstream.
-//! - `in_memory` caches small blobs that the proxy has downloaded into memory, without a pull.
+//! - `in_memory` writes a small blob to the cache without a pull, when the proxy already has its
+//!   bytes in memory.
 //! - `held_files` serves blobs to peers from the files of held folders.
 //! - `redundant` decides which layers this node need not store.
 //! - `runtime_blobs` shares the blobs of the container runtime with peers.

@@ -44,8 +44,8 @@ pub(super) struct Run {
     /// The time from which `silence_timeout` counts. It is the latest of these events:
     ///
     /// - The run has started, or has received bytes.
-    /// - This node has kept the run from reading, so the upstream is not to blame for the wait. A
-    ///   regular run without a lease may read only during times in which no home responds.
+    /// - This node was last seen holding the run back, which is not the upstream's fault. For
+    ///   example, it holds back a regular run without a lease while a home responds.
     /// - While the response is `Preparing`, this crate's caller has reported that it still awaits
     ///   the headers.
     pub(super) last_active: Instant,

@@ -142,8 +142,9 @@ pub(super) fn plan(
 /// `_default` shadows all later directories of `config_path`, so it belongs in the last directory.
 /// It goes into the first directory instead in three cases:
 ///
-/// - `config_path` is not set yet, so the list of directories is only the expected one. The value
-///   that the operator sets may have only its first directory.
+/// - `config_path` is not set yet (`lookup.next_steps` is set). `lookup.folders` is then only what
+///   darter expects the operator to set, and the operator may list only the first of those
+///   directories.
 /// - The host has dockerd. The last directory may be /etc/docker/certs.d, where dockerd would read
 ///   `_default` too, and then ignore its own mirrors.
 /// - A directory before the last has a `_default` already.

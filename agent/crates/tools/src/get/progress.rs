@@ -274,7 +274,7 @@ fn style_of(template: &str) -> ProgressStyle {
 
 /// Reports progress as occasional lines, for output that is not a terminal.
 struct ProgressLines {
-    /// The time of the latest line, or of the start, and the bytes done by then.
+    /// The time of the latest line, or of the start, and the bytes done by then (0 at the start).
     last_line: (Instant, u64),
     /// The time from `last_line` to the next line.
     interval: Duration,
