@@ -197,7 +197,7 @@ impl NodeHealth {
         // that. If it helps the smallest blob that exceeds the cache, it helps all of them.
         let smallest_oversize_bytes = admin.store.max_bytes().saturating_add(1);
         let cache_fits_every_blob = admin
-            .internal_limits
+            .built_in_limits
             .is_longer_than_two_parts(smallest_oversize_bytes);
         // `Failed` means that a registry gave no usable response. The cause may be that the runtime
         // uses an outbound HTTP proxy and the agent does not. `runtime_config_status` reports that

@@ -6,7 +6,7 @@ use std::sync::atomic::AtomicBool;
 
 use darter_common::host::{HostPattern, HostPort};
 use darter_common::metrics::Metrics;
-use darter_common::sizes::InternalLimits;
+use darter_common::sizes::BuiltInLimits;
 use darter_discovery::Seeds;
 use darter_exchange::command::Commander;
 use darter_exchange::gossip::Gossip;
@@ -98,7 +98,7 @@ pub struct AdminState {
     pub expects_unpulled_images: bool,
     /// The agent's thresholds for blob sizes, and the limits of its tables. A health check needs
     /// them to tell whether a blob that is larger than the cache can still be shared, in parts.
-    pub internal_limits: InternalLimits,
+    pub built_in_limits: BuiltInLimits,
     /// The trusted registries, which are the keys of the configuration's section `registries`.
     pub trusted_registries: Vec<HostPort>,
     /// The entries of `hijack.hosts` for which the agent's CA may sign. The agent intercepts the

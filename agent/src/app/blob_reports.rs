@@ -149,7 +149,7 @@ impl BlobReporter {
             let is_large_file = !has_digest
                 && self
                     .pulls
-                    .internal_limits()
+                    .built_in_limits()
                     .exceeds_split_threshold(geometry.length());
             // A running pull has already registered with its home, and sends its own reports.
             if is_selected(home, is_large_file) && !self.pulls.running.tasks().contains(&task) {

@@ -202,7 +202,7 @@ async fn start_backend(
         node_key: node_key.clone(),
         limits: wiring::rate_limits(config),
         piece_size: config.piece_size,
-        internal_limits: config.internal_limits,
+        built_in_limits: config.built_in_limits,
         metrics: metrics.clone(),
         traces: start_traces(config, &node_key, upstream, &tasks),
     });
@@ -428,7 +428,7 @@ impl Backend {
             transport: transport.clone(),
             roster: gossip.roster(),
             store: self.store.clone(),
-            internal_limits: config.internal_limits,
+            built_in_limits: config.built_in_limits,
         });
         let reports = self.peers.as_ref().map(|(gossip, transport)| {
             Arc::new(MemberReports::new(transport.clone(), gossip.roster()))
@@ -470,7 +470,7 @@ impl Backend {
             trusted_registries: config.registries.keys().cloned().collect(),
             // These are the hosts of `hijack.hosts` for which the CA may sign.
             hijack_hosts: config.hijack.signable_hosts(),
-            internal_limits: config.internal_limits,
+            built_in_limits: config.built_in_limits,
             // With the runtime's socket, the agent also lists images that were imported into the
             // runtime or built on this node. So images are expected to arrive without a pull.
             expects_unpulled_images: config.cache.runtime_socket.is_some(),

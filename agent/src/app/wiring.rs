@@ -31,7 +31,7 @@ pub fn store_settings(config: &Config) -> store::StoreSettings {
         piece_cache_bytes: store::RECENT_PIECE_CACHE_BYTES,
         write_buffer_bytes: config.cache.write_buffer_bytes,
         // A smaller blob skips the write buffer, and goes to disk at once.
-        buffered_blob_bytes_min: config.internal_limits.buffered_blob_bytes_min,
+        buffered_blob_bytes_min: config.built_in_limits.buffered_blob_bytes_min,
         // Buffered blobs go to disk once the cache has received no piece for this long.
         write_delay: config.cache.write_delay,
     }

@@ -5,7 +5,7 @@
 //! So the network and the disk take no time, and a minute passes in milliseconds.
 
 use darter_agent::app::RunningAgent;
-use darter_common::sizes::InternalLimits;
+use darter_common::sizes::BuiltInLimits;
 use darter_config::Config;
 use tokio::time;
 
@@ -21,20 +21,20 @@ pub(crate) async fn in_real_time<T>(future: impl Future<Output = T>) -> T {
     output
 }
 
-pub(crate) fn config(config: &str, internal_limits: InternalLimits) -> Config {
+pub(crate) fn config(config: &str, built_in_limits: BuiltInLimits) -> Config {
     let config = Config::parse("test", config, std::iter::empty());
     let mut config = config.unwrap_or_else(|problems| panic!("{problems}"));
     // Tests use hundreds of passwords.
-    config.internal_limits = InternalLimits {
+    config.built_in_limits = BuiltInLimits {
         credentials_hash_memory_kib: 8,
-        ..internal_limits
+        ..built_in_limits
     };
     config
 }
 
 /// Starts an agent with this configuration. It finds the cache that it has left.
-pub(crate) async fn start(text: &str, internal_limits: InternalLimits) -> RunningAgent {
-    Box::pin(RunningAgent::start(&config(text, internal_limits)))
+pub(crate) async fn start(text: &str, built_in_limits: BuiltInLimits) -> RunningAgent {
+    Box::pin(RunningAgent::start(&config(text, built_in_limits)))
         .await
         .unwrap()
 }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use darter_common::sizes::InternalLimits;
+use darter_common::sizes::BuiltInLimits;
 use tokio::time::MissedTickBehavior;
 
 use crate::stage::{KIB, MIB, Stage, StagePlan, WHOLE, at_rate, holders, metric, pieces, run};
@@ -207,9 +207,9 @@ async fn a_layer_larger_than_the_cache_leaves_the_registry_once() {
     let overrides = serde_json::json!({"cache": {"max_size": "38MiB"}});
     let stage = Stage::start(StagePlan {
         layers: vec![64 * MIB + 400 * KIB],
-        internal_limits: InternalLimits {
+        built_in_limits: BuiltInLimits {
             part_bytes: 8 * MIB,
-            ..InternalLimits::DEFAULT
+            ..BuiltInLimits::DEFAULT
         },
         tls: false,
         // Without a rate no time passes, so all parts are equally old and any may be evicted.

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use darter_common::sizes::InternalLimits;
+use darter_common::sizes::BuiltInLimits;
 use darter_testing::{ScriptedReply, digest, manifest, reply, right, said, serve};
 use darter_tools::client::MANIFEST_TYPE;
 use darter_tools::demo::image::DemoBlob;
@@ -34,10 +34,10 @@ async fn a_large_file_gets_more_connections_from_a_source_that_limits_each() {
     const STEPS: u32 = 256;
     let mut stage = stage().await;
     let pause = Duration::from_millis(100);
-    stage.resize(InternalLimits {
+    stage.resize(BuiltInLimits {
         unsplit_file_bytes_max: 4 * MIB,
         part_bytes: 2 * MIB,
-        ..InternalLimits::DEFAULT
+        ..BuiltInLimits::DEFAULT
     });
     stage.restart_all(|_| {}).await;
     let length = u64::from(STEPS) * 256 * KIB;

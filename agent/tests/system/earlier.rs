@@ -4,7 +4,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use darter_common::sizes::InternalLimits;
+use darter_common::sizes::BuiltInLimits;
 use darter_swarm::wire::OpeningFrame;
 use darter_testing::{ScriptedReply, ScriptedServer, SeenRequest, digest, reply, said, serve};
 use http::{Method, StatusCode};
@@ -16,10 +16,10 @@ use crate::stage::{KIB, MIB, Stage, StagePlan, ask, is_ready, run};
 use crate::wait;
 use crate::wire::{self, RequestPath};
 
-const SIZES: InternalLimits = InternalLimits {
+const SIZES: BuiltInLimits = BuiltInLimits {
     unsplit_file_bytes_max: 8 * MIB,
     part_bytes: MIB,
-    ..InternalLimits::DEFAULT
+    ..BuiltInLimits::DEFAULT
 };
 
 /// The length of a file that is normally shared in parts.
@@ -37,7 +37,7 @@ async fn stage() -> Stage {
         layers: vec![64 * KIB],
         tls: false,
         overrides,
-        internal_limits: SIZES,
+        built_in_limits: SIZES,
         ..StagePlan::default()
     })
     .await
@@ -121,8 +121,8 @@ async fn a_large_file_is_shared_in_parts_beside_an_earlier_member() {
     let _earlier = EarlierMember::join(&stage).await;
     read_start(&stage.way(0, source.address), "/files/split", &[]).await;
     assert_eq!(cached(&stage, 0, 1).await, [SIZES.part_bytes]);
-    assert_eq!(InternalLimits::DEFAULT.part_bytes, 128 * MIB);
-    assert_eq!(InternalLimits::DEFAULT.unsplit_file_bytes_max, 1024 * MIB);
+    assert_eq!(BuiltInLimits::DEFAULT.part_bytes, 128 * MIB);
+    assert_eq!(BuiltInLimits::DEFAULT.unsplit_file_bytes_max, 1024 * MIB);
 }
 
 #[tokio::test(start_paused = true)]
@@ -130,7 +130,7 @@ async fn a_large_file_stays_whole_while_a_member_holds_it_so() {
     let mut stage = stage().await;
     let source = large_source(&stage).await;
     stage.stop(1).await;
-    stage.resize(InternalLimits {
+    stage.resize(BuiltInLimits {
         unsplit_file_bytes_max: u64::MAX,
         ..SIZES
     });

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use darter_common::sizes::InternalLimits;
+use darter_common::sizes::BuiltInLimits;
 use darter_testing::{ScriptedReply, ScriptedServer, SeenRequest, reply, right, said, serve};
 use darter_tools::demo::image::DemoBlob;
 use futures_util::future::join_all;
@@ -534,9 +534,9 @@ const SHORT_LARGE_BYTES: u64 = 10 * SHORT_PART + MIB;
 /// Starts agents with short parts, of which two fit into a cache.
 async fn tight_stage(agents: usize) -> Stage {
     let mut plan = plan(agents);
-    plan.internal_limits.part_bytes = SHORT_PART;
-    plan.internal_limits.unsplit_file_bytes_max = 8 * SHORT_PART;
-    plan.internal_limits.excerpt_range_bytes_max = SHORT_PART / 2;
+    plan.built_in_limits.part_bytes = SHORT_PART;
+    plan.built_in_limits.unsplit_file_bytes_max = 8 * SHORT_PART;
+    plan.built_in_limits.excerpt_range_bytes_max = SHORT_PART / 2;
     plan.overrides["cache"]["max_size"] = (SHORT_PART * 7 / 3).into();
     Stage::start(plan).await
 }
@@ -652,10 +652,10 @@ async fn a_client_that_holds_all_the_space_does_not_stop_another() {
 async fn the_progress_of_a_file_in_parts_counts_their_stored_bytes() {
     let stage = Stage::start(StagePlan {
         overrides: json!({"registries": {"{host}": {"insecure_http": true}}}),
-        internal_limits: InternalLimits {
+        built_in_limits: BuiltInLimits {
             unsplit_file_bytes_max: 2 * MIB,
             part_bytes: MIB,
-            ..InternalLimits::DEFAULT
+            ..BuiltInLimits::DEFAULT
         },
         ..StagePlan::default()
     })

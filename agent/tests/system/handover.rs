@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use darter_common::sizes::InternalLimits;
+use darter_common::sizes::BuiltInLimits;
 use darter_testing::{ScriptedReply, digest, manifest, reply, right, serve};
 use darter_tools::client::MANIFEST_TYPE;
 use futures_util::future::join_all;
@@ -83,10 +83,10 @@ async fn files_of_every_form_arrive_through_a_hand_over() {
         agents: 1,
         layers: vec![4 * MIB],
         overrides: json!({"registries": {"{host}": {"insecure_http": true}}, "rules": [{"regex": "/files/"}]}),
-        internal_limits: InternalLimits {
+        built_in_limits: BuiltInLimits {
             unsplit_file_bytes_max: 2 * MIB,
             part_bytes: MIB,
-            ..InternalLimits::DEFAULT
+            ..BuiltInLimits::DEFAULT
         },
         ..StagePlan::default()
     };

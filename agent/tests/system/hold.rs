@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use darter_common::sizes::InternalLimits;
+use darter_common::sizes::BuiltInLimits;
 use darter_testing::{ScriptedReply, SeenRequest, digest, manifest, reply, serve};
 use http::StatusCode;
 use serde_json::{Value, json};
@@ -37,10 +37,10 @@ async fn start(agents: usize) -> (Stage, ModelHub) {
         tls: false,
         registry: private(),
         overrides: json!({"registries": {"{host}": {"insecure_http": true}}}),
-        internal_limits: InternalLimits {
+        built_in_limits: BuiltInLimits {
             unsplit_file_bytes_max: 2 * MIB,
             part_bytes: MIB,
-            ..InternalLimits::DEFAULT
+            ..BuiltInLimits::DEFAULT
         },
         ..StagePlan::default()
     })

@@ -2,7 +2,7 @@
 
 use std::os::unix::fs::MetadataExt as _;
 
-use darter_common::sizes::InternalLimits;
+use darter_common::sizes::BuiltInLimits;
 use darter_testing::{ScriptedReply, right};
 use rustix::process::Signal;
 use serde_json::json;
@@ -118,10 +118,10 @@ async fn a_file_in_parts_is_logged_with_the_reason_for_using_its_source() {
             "rules": [{"regex": "/files/"}],
             "piece_size": "256KiB",
         }),
-        internal_limits: InternalLimits {
+        built_in_limits: BuiltInLimits {
             unsplit_file_bytes_max: 2 * MIB,
             part_bytes: MIB,
-            ..InternalLimits::DEFAULT
+            ..BuiltInLimits::DEFAULT
         },
         ..StagePlan::default()
     })

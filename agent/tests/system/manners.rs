@@ -4,7 +4,7 @@
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use darter_common::sizes::InternalLimits;
+use darter_common::sizes::BuiltInLimits;
 use darter_testing::{ScriptedReply, reply, right};
 use darter_tools::demo::image::DemoImage;
 use darter_tools::demo::registry::{self, DemoRegistry};
@@ -85,10 +85,10 @@ async fn a_source_that_limits_connections_sends_the_parts_of_a_file_in_turn() {
             "registries": {"{host}": {"insecure_http": true}},
             "rules": [{"regex": "/files/"}],
         }),
-        internal_limits: InternalLimits {
+        built_in_limits: BuiltInLimits {
             unsplit_file_bytes_max: 2 * MIB,
             part_bytes: MIB,
-            ..InternalLimits::DEFAULT
+            ..BuiltInLimits::DEFAULT
         },
         ..StagePlan::default()
     };

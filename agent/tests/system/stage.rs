@@ -6,7 +6,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use darter_common::sizes::InternalLimits;
+use darter_common::sizes::BuiltInLimits;
 use darter_testing::{ScriptedReply, ScriptedServer, SeenRequest};
 use darter_tools::client::{
     BasicCredentials, ImagePullError, PulledImage, RegistryClient, TransferProgress,
@@ -72,7 +72,7 @@ pub(crate) struct StagePlan {
     /// `{host}` to the same without the port.
     pub(crate) overrides: Value,
     /// Only agents on the paused clock use these.
-    pub(crate) internal_limits: InternalLimits,
+    pub(crate) built_in_limits: BuiltInLimits,
 }
 
 impl StagePlan {
@@ -100,7 +100,7 @@ impl Default for StagePlan {
             piece_bytes: None,
             registry: registry::RegistryOptions::default(),
             overrides: Value::Null,
-            internal_limits: InternalLimits::DEFAULT,
+            built_in_limits: BuiltInLimits::DEFAULT,
         }
     }
 }
@@ -200,7 +200,7 @@ impl Stage {
         };
         let cluster = LocalCluster::prepare(&options, &subnet).unwrap();
         let mut stage = Self {
-            local: is_paused().then(|| LocalAgents::new(plan.internal_limits)),
+            local: is_paused().then(|| LocalAgents::new(plan.built_in_limits)),
             cluster,
             registry,
             image,
@@ -226,8 +226,8 @@ impl Stage {
     }
 
     /// Sets the sizes of the agents that start in this process from now on.
-    pub(crate) fn resize(&mut self, internal_limits: InternalLimits) {
-        self.local.as_mut().unwrap().internal_limits = internal_limits;
+    pub(crate) fn resize(&mut self, built_in_limits: BuiltInLimits) {
+        self.local.as_mut().unwrap().built_in_limits = built_in_limits;
     }
 
     /// Stops an agent in order, if it is running.

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::os::unix::fs::PermissionsExt as _;
 use std::process::Stdio;
 
-use darter_common::sizes::InternalLimits;
+use darter_common::sizes::BuiltInLimits;
 use darter_testing::serve;
 use darter_tools::client::TransferProgress;
 use http::StatusCode;
@@ -381,9 +381,9 @@ async fn a_layer_that_bypasses_a_small_cache_fails_a_check_although_others_fit()
         agents: 1,
         layers: vec![40 * MIB, MIB],
         // One part would fit, but a blob of two is not split.
-        internal_limits: InternalLimits {
+        built_in_limits: BuiltInLimits {
             part_bytes: 20 * MIB,
-            ..InternalLimits::DEFAULT
+            ..BuiltInLimits::DEFAULT
         },
         overrides: json!({"cache": {"max_size": "32MiB"}}),
         ..StagePlan::default()

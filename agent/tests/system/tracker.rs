@@ -6,7 +6,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
 use darter_common::rate::RateLimits;
-use darter_common::sizes::InternalLimits;
+use darter_common::sizes::BuiltInLimits;
 use darter_exchange::gossip::tracker::GossipTracker;
 use darter_exchange::member_names::MemberNames;
 use darter_exchange::pull::{BlobRequest, PullContext, Pulls};
@@ -57,7 +57,7 @@ impl TrackerNode {
             node_key: member.key.clone(),
             limits: RateLimits::new(0, 0, 0),
             piece_size: PieceSizeRule::Auto,
-            internal_limits: InternalLimits::DEFAULT,
+            built_in_limits: BuiltInLimits::DEFAULT,
             metrics: member.metrics.clone(),
             traces: darter_exchange::traces::Traces::default(),
         });

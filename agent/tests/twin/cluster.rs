@@ -133,7 +133,7 @@ impl TwinCluster {
     /// Starts an agent that is not running. It finds the cache that it left.
     pub(crate) async fn start_node(&self, node: usize) {
         let text = self.settings.config(&self.layout, node, self.dir());
-        let agent = in_process::start(&text.to_string(), self.settings.internal_limits).await;
+        let agent = in_process::start(&text.to_string(), self.settings.built_in_limits).await;
         self.agents.borrow_mut()[node] = Some(agent);
     }
 

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::time::Duration;
 
-use darter_common::sizes::InternalLimits;
+use darter_common::sizes::BuiltInLimits;
 use darter_config::WhenRegistryDown;
 use rand::RngExt as _;
 use rand::rngs::StdRng;
@@ -107,7 +107,7 @@ pub(crate) struct Settings {
     pub(crate) has_small_cache: bool,
     pub(crate) piece_size: &'static str,
     pub(crate) verify: &'static str,
-    pub(crate) internal_limits: InternalLimits,
+    pub(crate) built_in_limits: BuiltInLimits,
 }
 
 impl Settings {
@@ -153,12 +153,12 @@ impl Settings {
             } else {
                 "streaming"
             },
-            internal_limits: InternalLimits::DEFAULT,
+            built_in_limits: BuiltInLimits::DEFAULT,
         }
     }
 
     pub(crate) fn has_small_sizes(&self) -> bool {
-        self.internal_limits != InternalLimits::DEFAULT
+        self.built_in_limits != BuiltInLimits::DEFAULT
     }
 
     /// Returns how old a registry's answer about a tag may be.

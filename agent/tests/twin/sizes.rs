@@ -2,7 +2,7 @@
 
 use std::num::NonZeroUsize;
 
-use darter_common::sizes::InternalLimits;
+use darter_common::sizes::BuiltInLimits;
 use rand::RngExt as _;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
@@ -26,9 +26,9 @@ pub(crate) const LARGE_CASES: [&str; 7] = [
     BUFFER_IS_FULL,
 ];
 
-pub(crate) fn draw_small(rng: &mut StdRng, has_small_cache: bool) -> InternalLimits {
+pub(crate) fn draw_small(rng: &mut StdRng, has_small_cache: bool) -> BuiltInLimits {
     let entries = |count| NonZeroUsize::new(count).unwrap();
-    let mut internal_limits = InternalLimits {
+    let mut built_in_limits = BuiltInLimits {
         unsplit_file_bytes_max: SHARED_BYTES_MIN as u64,
         part_bytes: *[24 << 10, 28 << 10, 48 << 10].choose(rng).unwrap(),
         short_tail_bytes_max: *[24 << 10, 48 << 10].choose(rng).unwrap(),
@@ -37,12 +37,12 @@ pub(crate) fn draw_small(rng: &mut StdRng, has_small_cache: bool) -> InternalLim
         buffered_blob_bytes_min: 4 << 10,
         access_results_max: entries(rng.random_range(4..=8)),
         hub_grants_max: entries(rng.random_range(1..=2)),
-        ..InternalLimits::DEFAULT
+        ..BuiltInLimits::DEFAULT
     };
     // A node that forgets facts cannot cover every outage, and neither can a small cache.
     if has_small_cache {
-        internal_limits.facts_bytes_max = rng.random_range(24 << 10..32 << 10);
-        internal_limits.grants_per_repository_max = rng.random_range(3..=4);
+        built_in_limits.facts_bytes_max = rng.random_range(24 << 10..32 << 10);
+        built_in_limits.grants_per_repository_max = rng.random_range(3..=4);
     }
-    internal_limits
+    built_in_limits
 }

@@ -6,13 +6,13 @@
 
 use std::num::NonZeroUsize;
 
-/// The log target of the debug lines that report that one of the [`InternalLimits`] was reached.
+/// The log target of the debug lines that report that one of the [`BuiltInLimits`] was reached.
 /// They have a target of their own, so that a test can enable them without the other debug lines.
 pub const LIMIT_REACHED_LOG_TARGET: &str = "darter_sizes";
 
 /// The thresholds and limits of one agent. All members of a cluster must have the same values.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct InternalLimits {
+pub struct BuiltInLimits {
     /// Files up to this length are one task. Longer ones are shared in *parts*, each of which is a
     /// task of its own.
     pub unsplit_file_bytes_max: u64,
@@ -65,7 +65,7 @@ pub struct InternalLimits {
     pub credentials_hash_memory_kib: u32,
 }
 
-impl InternalLimits {
+impl BuiltInLimits {
     /// The sizes of every shipped agent.
     pub const DEFAULT: Self = Self {
         unsplit_file_bytes_max: 1 << 30,
@@ -102,7 +102,7 @@ impl InternalLimits {
     }
 }
 
-impl Default for InternalLimits {
+impl Default for BuiltInLimits {
     fn default() -> Self {
         Self::DEFAULT
     }

@@ -19,7 +19,7 @@ use std::time::Duration;
 
 use darter_common::host::{HostPattern, HostPort};
 use darter_common::labels::Labels;
-use darter_common::sizes::InternalLimits;
+use darter_common::sizes::BuiltInLimits;
 use darter_store::{self as store, DiskSpace};
 
 use super::check::{self, ListenAddresses};
@@ -155,7 +155,7 @@ pub(super) fn build_config(reader: &mut TreeReader<'_>) -> Option<Config> {
         reader.value_or_default("when_registry_down", scalar::when_registry_down);
     let hold = hold::read(reader, &mut warnings);
     let credential_provider = read_credential_provider(reader);
-    let credentials_ttl = reader.nullable_value_or_default("login_ttl", scalar::login_ttl);
+    let grant_ttl = reader.nullable_value_or_default("login_ttl", scalar::login_ttl);
     let tag_ttl = reader.value_or_default("tag_ttl", scalar::tag_ttl);
     let manifest_ttl = reader.value_or_default("manifest_ttl", scalar::manifest_ttl);
     let piece_size = reader.value_or_default("piece_size", scalar::piece_size);
@@ -213,12 +213,12 @@ pub(super) fn build_config(reader: &mut TreeReader<'_>) -> Option<Config> {
         hold,
         credential_provider,
         when_registry_down: when_registry_down?,
-        credentials_ttl,
+        grant_ttl,
         tag_ttl: tag_ttl?,
         manifest_ttl: manifest_ttl?,
         piece_size: piece_size?,
         // These thresholds, such as the length of a part, have no configuration key.
-        internal_limits: InternalLimits::DEFAULT,
+        built_in_limits: BuiltInLimits::DEFAULT,
         verify: verify?,
         drain_timeout: drain_timeout?,
         log_filter,

@@ -62,7 +62,7 @@ use std::net::{SocketAddr, TcpListener, UdpSocket};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use darter_common::sizes::InternalLimits;
+use darter_common::sizes::BuiltInLimits;
 use darter_discovery::SeedSource;
 use darter_swarm::identity::{ClusterKeys, KeyError};
 use darter_tracker::PieceSizeRule;
@@ -143,7 +143,7 @@ pub struct Config {
     /// How long credentials that a registry has accepted remain valid for stale responses: the key
     /// `login_ttl`. With `None`, they remain valid indefinitely for the images that were pulled
     /// with them, and for a day for other content.
-    pub credentials_ttl: Option<Duration>,
+    pub grant_ttl: Option<Duration>,
     /// How long a registry's response for a tag may be reused. Zero disables reuse.
     pub tag_ttl: Duration,
     /// How long a registry's grant for a manifest counts on all nodes, for clients with the same
@@ -153,7 +153,7 @@ pub struct Config {
     pub piece_size: PieceSizeRule,
     /// Thresholds, such as the length from which a file is split into parts, and the capacities of
     /// tables in memory. They have no configuration key, and only tests change them.
-    pub internal_limits: InternalLimits,
+    pub built_in_limits: BuiltInLimits,
     /// The verification required before bytes are sent to a client.
     pub verify: VerifyMode,
     /// The time that clients get to finish at shutdown.
@@ -282,14 +282,14 @@ impl Config {
 
     /// Returns how long the hashes of credentials are stored for outages. That is zero if every
     /// `when_registry_down` is `deny`, because nothing would use them. `None` has the same meaning
-    /// as in [`Self::credentials_ttl`].
+    /// as in [`Self::grant_ttl`].
     #[must_use]
     pub fn stored_credentials_ttl(&self) -> Option<Duration> {
         let registries = self.registries.values();
         let mut policies = registries.filter_map(|registry| registry.when_registry_down);
         let is_used = |policy| policy != WhenRegistryDown::Deny;
         if is_used(self.when_registry_down) || policies.any(is_used) {
-            self.credentials_ttl
+            self.grant_ttl
         } else {
             Some(Duration::ZERO)
         }

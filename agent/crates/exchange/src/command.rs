@@ -15,7 +15,7 @@ use std::str::FromStr;
 use std::sync::Arc;
 
 use darter_common::labels::LabelSelector;
-use darter_common::sizes::InternalLimits;
+use darter_common::sizes::BuiltInLimits;
 use darter_store::{Removal, Store};
 use darter_swarm::times;
 use darter_swarm::wire::{
@@ -133,7 +133,7 @@ pub struct Commander {
     /// This node's cache.
     pub store: Arc<Store>,
     /// The sizes that decide whether a file is split into parts, and how long those are.
-    pub internal_limits: InternalLimits,
+    pub built_in_limits: BuiltInLimits,
 }
 
 impl Commander {
@@ -204,7 +204,7 @@ impl Commander {
                 Some((_geometry, stored_pieces)) if stored_pieces.is_full() => {
                     vec![(whole_task, length)]
                 }
-                _ => whole_or_part_tasks(whole_task, length, &self.internal_limits),
+                _ => whole_or_part_tasks(whole_task, length, &self.built_in_limits),
             };
             // darter's release 0.1.0 cannot use parts. It also misreads the ID of a blob that is
             // shared only among the clients of one upstream. Such an ID combines the SHA-256 digest
@@ -494,7 +494,7 @@ mod tests {
                 transport: own_transport,
                 roster: watch::channel(Arc::new(roster)).1,
                 store,
-                internal_limits: InternalLimits::DEFAULT,
+                built_in_limits: BuiltInLimits::DEFAULT,
             };
             let run_old_member = async {
                 let mut stream = old_transport.accept().await.unwrap().stream;

@@ -23,7 +23,7 @@ use std::time::Duration;
 
 use darter_common::clock::WallTime;
 use darter_common::lock::lock;
-use darter_common::sizes::InternalLimits;
+use darter_common::sizes::BuiltInLimits;
 use darter_exchange::gossip::Member;
 use darter_store::SavedFile;
 use darter_swarm::tags::ManifestInfo;
@@ -84,8 +84,8 @@ pub struct FactStore {
     directory: Option<PathBuf>,
     /// See [`Self::needs_migration`].
     needs_migration: bool,
-    /// See [`Self::credentials_ttl`].
-    credentials_ttl: Option<Duration>,
+    /// See [`Self::grant_ttl`].
+    grant_ttl: Option<Duration>,
     /// The changes that have not been sent to their homes yet.
     unpublished: Mutex<BTreeMap<Scope, BTreeMap<Subject, FactChange>>>,
     has_unpublished: Notify,
@@ -102,28 +102,28 @@ impl FactStore {
     #[must_use]
     pub fn without_peers_or_disk() -> Self {
         let directory = None;
-        let credentials_ttl = None;
+        let grant_ttl = None;
         let transport_and_roster = None;
         let members = MemberClient::new(transport_and_roster);
-        Self::open(directory, credentials_ttl, members, InternalLimits::DEFAULT)
+        Self::open(directory, grant_ttl, members, BuiltInLimits::DEFAULT)
     }
 
     /// Reads the facts in `directory`, and drops the grants that have expired. Blocking.
     pub fn open(
         directory: Option<PathBuf>,
-        credentials_ttl: Option<Duration>,
+        grant_ttl: Option<Duration>,
         members: MemberClient,
-        internal_limits: InternalLimits,
+        built_in_limits: BuiltInLimits,
     ) -> Self {
         let stored = directory
             .as_ref()
             .map(|directory| saved::read(FILE, directory));
         let needs_migration = stored.as_ref().is_some_and(needs_migration);
         let exchange = FactExchange::new(
-            FactTable::new(stored.unwrap_or_default(), internal_limits),
+            FactTable::new(stored.unwrap_or_default(), built_in_limits),
             members,
         );
-        if lock(&exchange.table).expire_grants(credentials_ttl, WallTime::now()) {
+        if lock(&exchange.table).expire_grants(grant_ttl, WallTime::now()) {
             exchange.table_changed.notify_one();
         }
         Self {
@@ -131,7 +131,7 @@ impl FactStore {
             keys: KeysOutlastingRotation::unsaved(),
             directory,
             needs_migration,
-            credentials_ttl,
+            grant_ttl,
             unpublished: Mutex::default(),
             has_unpublished: Notify::new(),
             served_manifests: broadcast::Sender::new(QUEUED_MANIFESTS_MAX),
@@ -234,8 +234,8 @@ impl FactStore {
     /// Returns the operator's limit on the age of grants to credentials, which is the setting
     /// `login_ttl`.
     #[must_use]
-    pub fn credentials_ttl(&self) -> Option<Duration> {
-        self.credentials_ttl
+    pub fn grant_ttl(&self) -> Option<Duration> {
+        self.grant_ttl
     }
 
     /// Subscribes to the manifests, other than indexes, that registries serve to this node's
@@ -376,7 +376,7 @@ impl FactStore {
             let changed = self.exchange.table_changed.notified();
             let has_changed = timeout(EXPIRY_INTERVAL, changed).await.is_ok();
             sleep(SAVE_DELAY).await;
-            let has_expired = lock(table).expire_grants(self.credentials_ttl, WallTime::now());
+            let has_expired = lock(table).expire_grants(self.grant_ttl, WallTime::now());
             if has_changed || has_expired {
                 let file_bytes = self.save().await;
                 sleep(Duration::from_secs_f64(

@@ -331,9 +331,9 @@ impl OutagePull<'_> {
             Err(NotServed::Unconfirmed) if !self.route.is_trusted => {
                 return Err(OfflineGap::UntrustedRegistry);
             }
-            // The operator has set `login_ttl` (`credentials_ttl` in the code) to zero, so no grant
+            // The operator has set `login_ttl` (`grant_ttl` in the code) to zero, so no grant
             // to credentials is valid.
-            Err(NotServed::NoGrant) if self.facts.credentials_ttl() == Some(Duration::ZERO) => {
+            Err(NotServed::NoGrant) if self.facts.grant_ttl() == Some(Duration::ZERO) => {
                 return Err(OfflineGap::LoginTtlZero);
             }
             Err(reason) => return Err(reason.into()),
@@ -416,7 +416,7 @@ impl OutagePull<'_> {
         AccessRequest {
             scope: self.route.scope.clone(),
             policy: self.route.policy,
-            credentials_ttl: self.facts.credentials_ttl(),
+            grant_ttl: self.facts.grant_ttl(),
             credentials: grantees.into_iter().map(credentials_of).collect(),
             // A pull needs the blobs too, which a grant for manifests does not cover.
             needs: RequiredGrant::Repository,

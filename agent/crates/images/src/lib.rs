@@ -130,14 +130,14 @@ impl Images {
         let runtime_socket = config.cache.runtime_socket.clone();
         let members = MemberClient::new(peers);
         let cache_directory = &config.cache.dir;
-        // `config.internal_limits` has the agent's thresholds and limits. `KeysOutlastingRotation`
+        // `config.built_in_limits` has the agent's thresholds and limits. `KeysOutlastingRotation`
         // saves the keys for hashing credentials, so that they survive a change of the cluster's
         // secret.
         let facts = FactStore::open(
             Some(cache_directory.clone()),
             config.stored_credentials_ttl(),
             members.clone(),
-            config.internal_limits,
+            config.built_in_limits,
         )
         .with_keys(KeysOutlastingRotation::open(
             cache_directory,

@@ -121,7 +121,7 @@ async fn listed_blobs(facts: &BTreeMap<Subject, Fact>, content: &NodeBlobs) -> L
 #[allow(clippy::unwrap_used)]
 mod tests {
     use darter_common::clock::WallTime;
-    use darter_common::sizes::InternalLimits;
+    use darter_common::sizes::BuiltInLimits;
     use darter_facts::fact::Scope;
     use darter_facts::members::MemberClient;
     use darter_facts::saved;
@@ -139,13 +139,13 @@ mod tests {
         let path = folder.path();
         let content = content(folder.path());
         let open_fact_store = || {
-            let credentials_ttl = None;
+            let grant_ttl = None;
             let no_members = MemberClient::new(None);
             FactStore::open(
                 Some(path.into()),
-                credentials_ttl,
+                grant_ttl,
                 no_members,
-                InternalLimits::DEFAULT,
+                BuiltInLimits::DEFAULT,
             )
         };
         let fact_store = open_fact_store();

@@ -40,7 +40,7 @@ use std::time::Duration;
 use darter_common::clock::WallTime;
 use darter_common::lock::lock;
 use darter_common::single_flight::{FlightResult, SingleFlight};
-use darter_common::sizes::InternalLimits;
+use darter_common::sizes::BuiltInLimits;
 use darter_config::Redacted;
 use darter_facts::FactStore;
 use darter_facts::fact::{FactValue, MANIFESTS_ONLY_CLASS, SignInScheme, Subject};
@@ -108,25 +108,25 @@ pub(crate) struct Authorizer {
 
 impl Authorizer {
     /// Creates an authorizer with an empty cache. `secrets` are the cluster's secrets, which are
-    /// the keys for hashing passwords into grantees. `credentials_ttl` is the setting `login_ttl`,
+    /// the keys for hashing passwords into grantees. `grant_ttl` is the setting `login_ttl`,
     /// if the operator has set it. It limits how long a grant for a client's credentials counts in
     /// an outage.
     pub(crate) fn new(
         upstream: Arc<Upstream>,
         facts: Arc<FactStore>,
         secrets: &[Redacted<Vec<u8>>],
-        credentials_ttl: Option<Duration>,
-        internal_limits: &InternalLimits,
+        grant_ttl: Option<Duration>,
+        built_in_limits: &BuiltInLimits,
     ) -> Self {
         Self {
             upstream,
-            cache: Mutex::new(AccessCache::new(internal_limits)),
+            cache: Mutex::new(AccessCache::new(built_in_limits)),
             in_flight: SingleFlight::default(),
             blob_grants: BlobGrants::default(),
             file_checks: FileChecks::default(),
             file_checks_in_flight: SingleFlight::default(),
             issued_tokens: IssuedTokens::default(),
-            outage_grants: OutageGrants::new(facts, secrets, credentials_ttl, internal_limits),
+            outage_grants: OutageGrants::new(facts, secrets, grant_ttl, built_in_limits),
         }
     }
 

@@ -73,8 +73,8 @@ impl Pipeline {
             upstream.clone(),
             facts.clone(),
             &settings.secrets,
-            settings.credentials_ttl,
-            &settings.internal_limits,
+            settings.grant_ttl,
+            &settings.built_in_limits,
         );
         let identifier = RequestIdentifier::new(settings, upstream.clone(), realm_keys.clone())?;
         let services = Arc::new(Services {
@@ -97,7 +97,7 @@ impl Pipeline {
             resolver: OutcomeResolver::new(Adapters::new(
                 services,
                 registries,
-                &settings.internal_limits,
+                &settings.built_in_limits,
             )),
             admin_address: settings.admin_address,
         })

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use darter_common::host::host_aliases;
 use darter_common::server::{Server, ServerError};
-use darter_common::sizes::InternalLimits;
+use darter_common::sizes::BuiltInLimits;
 use darter_config::{
     Config, HostNames, HostPattern, HostPort, Redacted, RegistryConfig, RuleConfig, TlsIdentity,
     WhenRegistryDown,
@@ -58,13 +58,13 @@ pub struct ProxySettings {
     /// How long after the upstream has last accepted a client's credentials that client may still
     /// get stale responses. This is the setting `login_ttl`. With `None`, there is no limit for the
     /// images that the credentials have pulled, and the limit for other content is a day.
-    pub credentials_ttl: Option<Duration>,
+    pub grant_ttl: Option<Duration>,
     /// The kubelet's image credential providers, which issue the passwords of the node's cloud role
     /// (the node identity).
     pub credential_providers: Option<Arc<CredentialProviders>>,
     /// The capacities of the caches of grants, and the memory cost of Argon2id, which hashes
     /// credentials.
-    pub internal_limits: InternalLimits,
+    pub built_in_limits: BuiltInLimits,
     /// The cluster's secrets, from which the keys that hash and encrypt credentials are derived.
     /// There is at least one.
     pub secrets: Vec<Redacted<Vec<u8>>>,
@@ -255,10 +255,10 @@ pub fn proxy(config: &Config) -> anyhow::Result<ProxySettings> {
         when_registry_down: per_registry(config, config.when_registry_down, |registry| {
             registry.when_registry_down
         }),
-        credentials_ttl: config.credentials_ttl,
+        grant_ttl: config.grant_ttl,
         // The agent loads the providers itself, in `app::start`.
         credential_providers: None,
-        internal_limits: config.internal_limits,
+        built_in_limits: config.built_in_limits,
         // Without a cluster secret, nothing that this process stores is useful to another one, so a
         // random secret will do.
         secrets: if config.secrets.is_empty() {

@@ -220,8 +220,8 @@ impl Store {
         missing.len()
     }
 
-    /// Removes a blob whose files were deleted, and notifies those who subscribe to removals. The
-    /// caller holds the disk lock.
+    /// Removes a blob whose files are deleted or damaged, and notifies those who subscribe to
+    /// removals. The caller holds the disk lock.
     pub(super) fn remove_blob_missing_from_disk(&self, task: &TaskId) {
         let blob = lock(&self.index).remove(task);
         if let Some(blob) = blob {

@@ -5,7 +5,7 @@ use std::fs;
 use std::time::Duration;
 
 use darter_agent::app::RunningAgent;
-use darter_common::sizes::InternalLimits;
+use darter_common::sizes::BuiltInLimits;
 use darter_tools::demo::cluster::AgentProcess;
 use tempfile::NamedTempFile;
 use tokio::runtime::{Handle, RuntimeFlavor};
@@ -62,21 +62,21 @@ impl LocalLog {
 
 pub(super) struct LocalAgents {
     pub(super) running: BTreeMap<usize, RunningAgent>,
-    pub(super) internal_limits: InternalLimits,
+    pub(super) built_in_limits: BuiltInLimits,
     _ticker: AbortOnDropHandle<()>,
     _log: DefaultGuard,
 }
 
 impl LocalAgents {
     /// All agents log to the test's output.
-    pub(super) fn new(internal_limits: InternalLimits) -> Self {
+    pub(super) fn new(built_in_limits: BuiltInLimits) -> Self {
         let filter = std::env::var("DARTER_LOG").unwrap_or_else(|_| "warn,darter=info".to_owned());
         let log = tracing_subscriber::fmt()
             .with_env_filter(filter)
             .with_ansi(false);
         Self {
             running: BTreeMap::new(),
-            internal_limits,
+            built_in_limits,
             _ticker: AbortOnDropHandle::new(tokio::spawn(darter_testing::bound_jumps())),
             _log: tracing::subscriber::set_default(log.with_test_writer().finish()),
         }
@@ -85,7 +85,7 @@ impl LocalAgents {
     pub(super) async fn hand_over(&mut self, at: usize, config: &str) -> anyhow::Result<()> {
         let agent = self.running.get_mut(&at).unwrap();
         let replaced =
-            Box::pin(agent.replace(in_process::config(config, self.internal_limits))).await;
+            Box::pin(agent.replace(in_process::config(config, self.built_in_limits))).await;
         Box::pin(agent.restart_if_cache_released()).await.unwrap();
         replaced
     }
@@ -93,6 +93,6 @@ impl LocalAgents {
     pub(super) async fn start(&mut self, at: usize, files: &AgentProcess) {
         let config = fs::read_to_string(files.config_file()).unwrap();
         self.running
-            .insert(at, in_process::start(&config, self.internal_limits).await);
+            .insert(at, in_process::start(&config, self.built_in_limits).await);
     }
 }

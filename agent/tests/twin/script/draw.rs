@@ -92,10 +92,10 @@ impl Script {
         let layout = Layout::draw(&mut rng);
         let mut settings = Settings::draw(&mut rng);
         if seed.is_multiple_of(2) {
-            settings.internal_limits = sizes::draw_small(&mut rng, settings.has_small_cache);
+            settings.built_in_limits = sizes::draw_small(&mut rng, settings.has_small_cache);
             // As with the real sizes, a long tail is most of its piece. `auto` makes one of 80 kB.
             if settings.piece_size == "auto" {
-                settings.internal_limits.short_tail_bytes_max = 48 << 10;
+                settings.built_in_limits.short_tail_bytes_max = 48 << 10;
             }
         }
         let mut author = Author {

@@ -101,11 +101,11 @@ async fn run_audit(pulls: &Pulls, task: TaskId) {
         }
         Ok(Ok(false)) => {
             // A client that has received wrong bytes may try to resume at any offset up to this.
-            // The report makes agents refuse such a request. `internal_limits` says how many of a
+            // The report makes agents refuse such a request. `built_in_limits` says how many of a
             // download's last bytes the agent withholds until the digest has matched.
             let resume_offset_max = Some(wrong_bytes::resume_offset_max(
                 excerpt.geometry(),
-                pulls.internal_limits(),
+                pulls.built_in_limits(),
             ));
             // A complete blob has matched its digest, so only the excerpt can be wrong.
             let suspects = if is_complete {

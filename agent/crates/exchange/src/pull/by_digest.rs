@@ -55,9 +55,9 @@ pub(super) fn record_parts_or_excerpt(pulls: &Arc<Pulls>, task: TaskId, length: 
         return;
     }
     let split_tasks = pulls.reads.split_tasks();
-    // `internal_limits` returns the settings that say how tasks are split, such as the length of a
+    // `built_in_limits` returns the settings that say how tasks are split, such as the length of a
     // part.
-    let is_new_entry = split_tasks.insert(task, length, pulls.internal_limits());
+    let is_new_entry = split_tasks.insert(task, length, pulls.built_in_limits());
     if !is_new_entry {
         return;
     }
@@ -134,19 +134,19 @@ impl Pulls {
     #[must_use]
     pub fn peek_parts(&self, task: TaskId, length: u64) -> Vec<(Geometry, Bitmap)> {
         let parts =
-            parts_of(task, length, self.internal_limits()).take(SEARCHED_PARTS_MAX as usize);
+            parts_of(task, length, self.built_in_limits()).take(SEARCHED_PARTS_MAX as usize);
         parts
             .filter_map(|(part, _)| self.context.store.peek(&part))
             .collect()
     }
 
     fn stored_parts(&self, task: TaskId) -> Vec<TaskId> {
-        let internal_limits = self.internal_limits();
+        let built_in_limits = self.built_in_limits();
         let length = self.reads.split_tasks().length(&task).unwrap_or(u64::MAX);
         // The search needs a limit, because the length may be unknown, and an upstream can claim
         // any length.
-        let searched_length = length.min(SEARCHED_PARTS_MAX * internal_limits.part_bytes);
-        let parts = parts_of(task, searched_length, internal_limits).map(|(part, _)| part);
+        let searched_length = length.min(SEARCHED_PARTS_MAX * built_in_limits.part_bytes);
+        let parts = parts_of(task, searched_length, built_in_limits).map(|(part, _)| part);
         parts
             .filter(|part| self.context.store.peek(part).is_some())
             .collect()

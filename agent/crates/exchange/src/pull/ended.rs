@@ -127,7 +127,7 @@ impl Pulls {
         if self.is_complete_after_pull(&task).await {
             return true;
         }
-        for (whole_or_part, _length) in whole_or_part_tasks(task, length, self.internal_limits()) {
+        for (whole_or_part, _length) in whole_or_part_tasks(task, length, self.built_in_limits()) {
             if !self.is_complete_after_pull(&whole_or_part).await {
                 return false;
             }

@@ -8,7 +8,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use darter_common::sizes::InternalLimits;
+use darter_common::sizes::BuiltInLimits;
 use darter_swarm::holdings::{QUARTERS_ALL, quarters};
 use darter_swarm::node::SearchProgress;
 use darter_swarm::times;
@@ -85,7 +85,7 @@ impl PlannedRange {
         }
         // The cached results of searches for holders are from before the failure, so the members
         // are asked again.
-        if self.read.suits_excerpt(self.blob.internal_limits()) {
+        if self.read.suits_excerpt(self.blob.built_in_limits()) {
             self.blob.forget_searches(rest);
         }
         let mut failed_forms = std::mem::take(&mut self.known.failed_forms);
@@ -106,7 +106,7 @@ impl PlannedRange {
     /// every form that could serve the range has failed.
     async fn decide(&mut self, rest: &Range<u64>) -> Option<(Form, Check)> {
         loop {
-            match plan(&self.read, &self.known, self.blob.internal_limits()) {
+            match plan(&self.read, &self.known, self.blob.built_in_limits()) {
                 Next::AskMembers(form) => {
                     let members_have = self.blob.members_have(form, rest).boxed().await;
                     self.known.members_have_form.push((form, members_have));
@@ -155,7 +155,7 @@ impl PlannedRange {
         let RequestedBlob { pulls, request } = &self.blob;
         self.resume_offset_max = match pulls.context.store.peek(&request.task) {
             Some((geometry, _)) if self.form == Form::Whole => {
-                wrong_bytes::resume_offset_max(&geometry, pulls.internal_limits())
+                wrong_bytes::resume_offset_max(&geometry, pulls.built_in_limits())
             }
             _ => u64::MAX,
         };
@@ -177,8 +177,8 @@ impl RequestedBlob {
         }
     }
 
-    pub(super) fn internal_limits(&self) -> &InternalLimits {
-        self.pulls.internal_limits()
+    pub(super) fn built_in_limits(&self) -> &BuiltInLimits {
+        self.pulls.built_in_limits()
     }
 
     /// Returns the request for a range in the given form. For `Form::Parts`, the request still has
@@ -199,7 +199,7 @@ impl RequestedBlob {
     fn task_ranges(&self, form: Form, range: &Range<u64>) -> Vec<TaskRange> {
         let BlobRequest { task, length, .. } = *self.request;
         let task = match form {
-            Form::Parts => return split_range(&task, length, range, self.internal_limits()),
+            Form::Parts => return split_range(&task, length, range, self.built_in_limits()),
             Form::Whole => task,
             Form::Excerpt => excerpt::excerpt_id_of(&task),
         };
@@ -230,14 +230,14 @@ impl RequestedBlob {
             && (store.is_stream_only(task)
                 || store.peek(task).is_none_or(|(_, pieces)| pieces.is_empty()));
         // A range that is the rest of the file may come from a client that resumes a download.
-        let may_resume_download = read.resumption(self.internal_limits()).is_some();
+        let may_resume_download = read.resumption(self.built_in_limits()).is_some();
         if may_resume_download {
             known.has_bytes_before_range = self.is_cached(Form::Whole, &(0..read.range.start));
             known.member_may_have_served_start = self.knows_holder_of_earlier_bytes();
         }
-        if read.suits_excerpt(self.internal_limits()) {
+        if read.suits_excerpt(self.built_in_limits()) {
             // The usual form is the one in which a download of the whole blob is shared.
-            let usual_form = read.whole_download_form(self.internal_limits());
+            let usual_form = read.whole_download_form(self.built_in_limits());
             let is_full = |quarters| quarters == QUARTERS_ALL;
             known.is_pulling_whole_blob = pulls.running.is_pulling_whole_blob(task);
             known.is_verified_elsewhere =
@@ -295,7 +295,7 @@ impl RequestedBlob {
     async fn members_have(&self, form: Form, range: &Range<u64>) -> bool {
         let is_large_file = self.request.is_file
             && self
-                .internal_limits()
+                .built_in_limits()
                 .exceeds_split_threshold(self.request.length);
         if form == Form::Whole && is_large_file {
             return self.member_has_unsplit_file(range.start).await;
@@ -373,7 +373,7 @@ impl RequestedBlob {
             return true;
         }
         // A node that has begun to read the file in parts goes on reading it in parts.
-        let part = part_at(task, offset, self.internal_limits());
+        let part = part_at(task, offset, self.built_in_limits());
         if pulls.reads.recent_read_in_parts(task).is_some() || pulls.find_complete(&part).is_some()
         {
             return false;
@@ -412,10 +412,10 @@ impl RequestedBlob {
     /// Returns the task that contains the file's first byte: its first part, or the whole file.
     fn first_task(&self) -> TaskId {
         if self
-            .internal_limits()
+            .built_in_limits()
             .exceeds_split_threshold(self.request.length)
         {
-            part_at(&self.request.task, 0, self.internal_limits())
+            part_at(&self.request.task, 0, self.built_in_limits())
         } else {
             self.request.task
         }

@@ -31,7 +31,7 @@ impl Pulls {
             return Some(vec![task]);
         }
         let mut parts = Vec::new();
-        for (part, _) in parts_of(task, length, self.internal_limits()) {
+        for (part, _) in parts_of(task, length, self.built_in_limits()) {
             self.find_complete(&part)?;
             parts.push(part);
         }
@@ -41,9 +41,9 @@ impl Pulls {
     /// Returns whether all of a download is served from a file outside the cache.
     #[must_use]
     pub fn is_served_from_file(&self, task: TaskId, length: u64) -> bool {
-        // `internal_limits` has the length above which a file is split into parts, and the length
+        // `built_in_limits` has the length above which a file is split into parts, and the length
         // of a part.
-        let tasks = whole_or_part_tasks(task, length, self.internal_limits());
+        let tasks = whole_or_part_tasks(task, length, self.built_in_limits());
         tasks
             .iter()
             .all(|(task, _)| self.context.store.is_in_held_file(task))
@@ -61,7 +61,7 @@ impl Pulls {
         previously_written_bytes: u64,
         written_bytes: u64,
     ) -> Result<(), StoreError> {
-        let part_bytes = self.internal_limits().part_bytes;
+        let part_bytes = self.built_in_limits().part_bytes;
         // Most calls complete neither a part nor the file.
         if written_bytes < file.length
             && previously_written_bytes / part_bytes == written_bytes / part_bytes
@@ -113,7 +113,7 @@ impl Pulls {
     /// renamed. It blocks on the disk.
     pub fn stop_serving_from_file(&self, task: TaskId, length: u64) {
         let store = &self.context.store;
-        let tasks = whole_or_part_tasks(task, length, self.internal_limits());
+        let tasks = whole_or_part_tasks(task, length, self.built_in_limits());
         for (task, _) in tasks {
             if store.is_in_held_file(&task) {
                 // This discards the task, and reports the removal so that peers learn of it.
@@ -126,10 +126,10 @@ impl Pulls {
     fn locations(&self, file: HeldDownload<'_>) -> Vec<(TaskId, u64, FileLocation)> {
         let location = |(index, (task, length)): (usize, (TaskId, u64))| {
             let path = file.path.to_owned();
-            let offset = index as u64 * self.internal_limits().part_bytes;
+            let offset = index as u64 * self.built_in_limits().part_bytes;
             (task, length, FileLocation { path, offset })
         };
-        let tasks = whole_or_part_tasks(file.task, file.length, self.internal_limits());
+        let tasks = whole_or_part_tasks(file.task, file.length, self.built_in_limits());
         tasks.into_iter().enumerate().map(location).collect()
     }
 }

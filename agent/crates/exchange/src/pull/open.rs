@@ -71,7 +71,7 @@ pub(super) async fn find_or_pull(
     // For a long tail of the blob (`bytes=N-`), the whole blob is pulled, because only the whole
     // blob can be checked against its digest.
     let needed_range = if RangeRead::new(&request, range.clone())
-        .is_long_open_ended_with_digest(pulls.internal_limits())
+        .is_long_open_ended_with_digest(pulls.built_in_limits())
     {
         // The log target is for tests, which check that a size threshold was reached.
         tracing::debug!(target: LIMIT_REACHED_LOG_TARGET, %task, "reading a long tail");

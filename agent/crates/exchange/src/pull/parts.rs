@@ -2,7 +2,7 @@
 //! parts that its clients are reading. The members can thus share even a model that is larger than
 //! any one cache.
 //!
-//! A file is large if it exceeds `InternalLimits::unsplit_file_bytes_max`. Any other file, and a
+//! A file is large if it exceeds `BuiltInLimits::unsplit_file_bytes_max`. Any other file, and a
 //! layer of any length, is normally one task. Such a task is still split if the cache has no space
 //! for all of it, or if the cache's disk is too slow. If a read of such a task or of its excerpt
 //! fails, the read may also continue from parts that members have.
@@ -14,7 +14,7 @@ pub(super) mod reader;
 
 use std::ops::Range;
 
-use darter_common::sizes::InternalLimits;
+use darter_common::sizes::BuiltInLimits;
 use darter_tracker::TaskId;
 
 /// Separates the IDs of parts from every other use of BLAKE3. Agents of different releases must
@@ -31,43 +31,43 @@ pub(super) struct TaskRange {
 }
 
 /// Returns the ID of the part that contains `offset`.
-pub(super) fn part_at(file: &TaskId, offset: u64, internal_limits: &InternalLimits) -> TaskId {
-    part_id(file, part_start(offset, internal_limits))
+pub(super) fn part_at(file: &TaskId, offset: u64, built_in_limits: &BuiltInLimits) -> TaskId {
+    part_id(file, part_start(offset, built_in_limits))
 }
 
 /// Returns the start of the part that contains `offset`.
-fn part_start(offset: u64, internal_limits: &InternalLimits) -> u64 {
-    offset - offset % internal_limits.part_bytes
+fn part_start(offset: u64, built_in_limits: &BuiltInLimits) -> u64 {
+    offset - offset % built_in_limits.part_bytes
 }
 
 /// Returns the end of the part that contains `offset`, ignoring the end of the file.
-fn part_end(offset: u64, internal_limits: &InternalLimits) -> u64 {
-    part_start(offset, internal_limits) + internal_limits.part_bytes
+fn part_end(offset: u64, built_in_limits: &BuiltInLimits) -> u64 {
+    part_start(offset, built_in_limits) + built_in_limits.part_bytes
 }
 
 /// Returns the tasks that normally store a file, with their lengths: the file itself, or its parts.
 pub(crate) fn whole_or_part_tasks(
     file: TaskId,
     length: u64,
-    internal_limits: &InternalLimits,
+    built_in_limits: &BuiltInLimits,
 ) -> Vec<(TaskId, u64)> {
-    if !internal_limits.exceeds_split_threshold(length) {
+    if !built_in_limits.exceeds_split_threshold(length) {
         return vec![(file, length)];
     }
-    parts_of(file, length, internal_limits).collect()
+    parts_of(file, length, built_in_limits).collect()
 }
 
 /// Returns the task ID and the length of each part of a file, whether or not the file is large.
 pub(super) fn parts_of(
     file: TaskId,
     length: u64,
-    internal_limits: &InternalLimits,
+    built_in_limits: &BuiltInLimits,
 ) -> impl Iterator<Item = (TaskId, u64)> {
-    let starts = (0..length).step_by(internal_limits.part_bytes as usize);
+    let starts = (0..length).step_by(built_in_limits.part_bytes as usize);
     starts.map(move |start| {
         (
             part_id(&file, start),
-            internal_limits.part_bytes.min(length - start),
+            built_in_limits.part_bytes.min(length - start),
         )
     })
 }
@@ -77,14 +77,14 @@ pub(super) fn split_range(
     file: &TaskId,
     length: u64,
     range: &Range<u64>,
-    internal_limits: &InternalLimits,
+    built_in_limits: &BuiltInLimits,
 ) -> Vec<TaskRange> {
-    let starts = (part_start(range.start, internal_limits)..range.end)
-        .step_by(internal_limits.part_bytes as usize);
+    let starts = (part_start(range.start, built_in_limits)..range.end)
+        .step_by(built_in_limits.part_bytes as usize);
     let range_in_part = |start: u64| TaskRange {
         task: part_id(file, start),
-        task_length: internal_limits.part_bytes.min(length - start),
-        range: range.start.saturating_sub(start)..internal_limits.part_bytes.min(range.end - start),
+        task_length: built_in_limits.part_bytes.min(length - start),
+        range: range.start.saturating_sub(start)..built_in_limits.part_bytes.min(range.end - start),
     };
     starts.map(range_in_part).collect()
 }
@@ -101,7 +101,7 @@ fn part_id(file: &TaskId, start: u64) -> TaskId {
 mod tests {
     use super::*;
 
-    const SIZES: &InternalLimits = &InternalLimits::DEFAULT;
+    const SIZES: &BuiltInLimits = &BuiltInLimits::DEFAULT;
     const PART_BYTES: u64 = SIZES.part_bytes;
     const UNSPLIT_BYTES_MAX: u64 = SIZES.unsplit_file_bytes_max;
 

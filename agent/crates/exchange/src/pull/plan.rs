@@ -17,7 +17,7 @@ mod tests;
 
 use std::ops::Range;
 
-use darter_common::sizes::InternalLimits;
+use darter_common::sizes::BuiltInLimits;
 
 use super::request::{BlobRequest, ReadIntent};
 
@@ -155,20 +155,20 @@ pub(super) enum Resumption {
 
 impl Resumption {
     /// Returns the kind of resumption that a range may be, if any.
-    /// `InternalLimits::short_tail_bytes_max` is the greatest length at which a range may still be
+    /// `BuiltInLimits::short_tail_bytes_max` is the greatest length at which a range may still be
     /// an archive's table of contents.
     pub(super) fn classify(
         intent: ReadIntent,
         range: &Range<u64>,
         length: u64,
-        internal_limits: &InternalLimits,
+        built_in_limits: &BuiltInLimits,
     ) -> Option<Self> {
         // `may_resume` says that the client could append this range to bytes from an earlier
         // response, without verifying the result.
         if !intent.may_resume || range.start == 0 || range.end != length {
             return None;
         }
-        let is_long = range.end - range.start > internal_limits.short_tail_bytes_max;
+        let is_long = range.end - range.start > built_in_limits.short_tail_bytes_max;
         Some(if intent.is_open_ended {
             Self::OpenEnded
         } else if is_long || intent.resumes_with_closed_range {
@@ -197,8 +197,8 @@ impl RangeRead {
     }
 
     /// Returns the form in which a download of the whole blob is stored.
-    pub(super) fn whole_download_form(&self, internal_limits: &InternalLimits) -> Form {
-        if self.is_file && internal_limits.exceeds_split_threshold(self.length) {
+    pub(super) fn whole_download_form(&self, built_in_limits: &BuiltInLimits) -> Form {
+        if self.is_file && built_in_limits.exceeds_split_threshold(self.length) {
             Form::Parts
         } else {
             Form::Whole
@@ -208,50 +208,50 @@ impl RangeRead {
     /// Returns whether the range is long, open-ended and in a blob with a digest. The whole blob is
     /// then pulled, so that its digest can verify it. Such a range is a resumed download, or one of
     /// containerd's parallel requests for a layer.
-    pub(super) fn is_long_open_ended_with_digest(&self, internal_limits: &InternalLimits) -> bool {
+    pub(super) fn is_long_open_ended_with_digest(&self, built_in_limits: &BuiltInLimits) -> bool {
         self.has_digest
             && self.intent.is_open_ended
             && self.range.end == self.length
-            && self.range_bytes() > internal_limits.short_tail_bytes_max
+            && self.range_bytes() > built_in_limits.short_tail_bytes_max
     }
 
-    pub(super) fn resumption(&self, internal_limits: &InternalLimits) -> Option<Resumption> {
-        Resumption::classify(self.intent, &self.range, self.length, internal_limits)
+    pub(super) fn resumption(&self, built_in_limits: &BuiltInLimits) -> Option<Resumption> {
+        Resumption::classify(self.intent, &self.range, self.length, built_in_limits)
     }
 
     /// Returns whether the blob must be stored, and not only streamed, however slow the disk is.
-    pub(super) fn needs_stored_copy(&self, internal_limits: &InternalLimits) -> bool {
+    pub(super) fn needs_stored_copy(&self, built_in_limits: &BuiltInLimits) -> bool {
         let is_meant_to_fill_cache = self.intent.waits_for_slow_disk;
         // The bytes that a resuming client got earlier can only be checked by comparing the stored
         // blob with its digest.
-        is_meant_to_fill_cache || (self.has_digest && self.resumption(internal_limits).is_some())
+        is_meant_to_fill_cache || (self.has_digest && self.resumption(built_in_limits).is_some())
     }
 
     /// Returns whether the range is of a kind that an excerpt can serve.
-    pub(super) fn suits_excerpt(&self, internal_limits: &InternalLimits) -> bool {
+    pub(super) fn suits_excerpt(&self, built_in_limits: &BuiltInLimits) -> bool {
         // A range from the start may begin a download that resumes later, so its bytes must be
         // checked against the digest. The module `audit` does that for an excerpt, but not for the
         // excerpt of a file that is stored in parts.
         let would_miss_digest_check = self.range.start == 0
             && self.has_digest
-            && self.whole_download_form(internal_limits) == Form::Parts;
-        (1..=internal_limits.excerpt_range_bytes_max).contains(&self.range_bytes())
+            && self.whole_download_form(built_in_limits) == Form::Parts;
+        (1..=built_in_limits.excerpt_range_bytes_max).contains(&self.range_bytes())
             && self.range_bytes() != self.length
             && !would_miss_digest_check
             && !self.is_slice
-            && !self.is_long_open_ended_with_digest(internal_limits)
+            && !self.is_long_open_ended_with_digest(built_in_limits)
             && self
-                .resumption(internal_limits)
+                .resumption(built_in_limits)
                 .is_none_or(|resumption| resumption == Resumption::ShortFinal)
     }
 }
 
 /// Returns the next step of a read.
-pub(super) fn plan(read: &RangeRead, known: &Knowledge, internal_limits: &InternalLimits) -> Next {
+pub(super) fn plan(read: &RangeRead, known: &Knowledge, built_in_limits: &BuiltInLimits) -> Next {
     let planner = Planner {
         read,
         known,
-        internal_limits,
+        built_in_limits,
     };
     planner.next().unwrap_or_else(Next::AskMembers)
 }
@@ -263,7 +263,7 @@ type Decided<T> = Result<T, Form>;
 struct Planner<'a> {
     read: &'a RangeRead,
     known: &'a Knowledge,
-    internal_limits: &'a InternalLimits,
+    built_in_limits: &'a BuiltInLimits,
 }
 
 impl Planner<'_> {
@@ -295,19 +295,19 @@ impl Planner<'_> {
 
     fn may_use_excerpt(&self) -> bool {
         // An excerpt's bytes are served before any digest has checked them.
-        self.read.suits_excerpt(self.internal_limits) && !self.known.verifies_before_stream
+        self.read.suits_excerpt(self.built_in_limits) && !self.known.verifies_before_stream
     }
 
     /// Returns the form to use if the excerpt is not used.
     fn non_excerpt_form(&self) -> Decided<Form> {
-        Ok(match self.read.whole_download_form(self.internal_limits) {
+        Ok(match self.read.whole_download_form(self.built_in_limits) {
             // A member of release 0.1.0 stores every file as one task, however long it is. That
             // release shares no file under a digest, so the members are asked only about files
             // without one.
             Form::Parts if !self.read.has_digest && self.members_have(Form::Whole)? => Form::Whole,
             _ if self.known.is_rest_of_truncated_blob
                 && self
-                    .internal_limits
+                    .built_in_limits
                     .is_longer_than_two_parts(self.read.length) =>
             {
                 Form::Parts
@@ -320,9 +320,9 @@ impl Planner<'_> {
         let Self {
             read,
             known,
-            internal_limits,
+            built_in_limits,
         } = self;
-        let usual_form = read.whole_download_form(internal_limits);
+        let usual_form = read.whole_download_form(built_in_limits);
         let has_or_pulls_usual_form = known.has_whole_blob
             || known.is_pulling_whole_blob
             || known.local_forms.contains(&usual_form);
@@ -348,7 +348,7 @@ impl Planner<'_> {
         // An excerpt that a member already has is used for a short range even if the usual form is
         // cheap.
         let is_excerpt_worthwhile = (!is_usual_form_cheap && !known.upstream_ignores_ranges)
-            || (read.range_bytes() <= internal_limits.short_tail_bytes_max
+            || (read.range_bytes() <= built_in_limits.short_tail_bytes_max
                 && self.members_have(Form::Excerpt)?);
         Ok(is_excerpt_worthwhile && !self.members_have(usual_form)?)
     }
@@ -364,7 +364,7 @@ impl Planner<'_> {
         // If a blob is longer than two parts, streaming it in parts needs less cache space than
         // storing it whole.
         let can_split = self
-            .internal_limits
+            .built_in_limits
             .is_longer_than_two_parts(self.read.length)
             && !self.known.verifies_before_stream;
         let untried_parts_form = Some(Form::Parts).filter(|form| can_split && is_untried(form));
@@ -379,7 +379,7 @@ impl Planner<'_> {
                 // Parts are tried too, because a member that lacks the cache space for a whole
                 // layer has that layer in parts.
                 let forms = [
-                    self.read.whole_download_form(self.internal_limits),
+                    self.read.whole_download_form(self.built_in_limits),
                     Form::Excerpt,
                 ];
                 for form in forms
@@ -402,7 +402,7 @@ impl Planner<'_> {
         let Self {
             read,
             known,
-            internal_limits,
+            built_in_limits,
         } = self;
         // A reread checks the whole file against its digest, so it is of no use without one, or if
         // this node already has the whole blob.
@@ -410,14 +410,14 @@ impl Planner<'_> {
         if read.intent.has_sent_no_cache && self.may_use_excerpt() && known.failed_forms.is_empty()
         {
             let other_form = match form {
-                Form::Excerpt => read.whole_download_form(internal_limits),
+                Form::Excerpt => read.whole_download_form(built_in_limits),
                 _ => Form::Excerpt,
             };
             if self.cluster_has(other_form)? {
                 return Ok(Check::CompareWithOtherCopy(other_form));
             }
         }
-        let reread = match read.resumption(internal_limits) {
+        let reread = match read.resumption(built_in_limits) {
             None => return Ok(Check::None),
             Some(Resumption::ShortFinal) if !has_unchecked_digest => return Ok(Check::None),
             // This node has all earlier bytes, so the reread needs to download none of them.
@@ -431,7 +431,7 @@ impl Planner<'_> {
             Some(_) if !has_unchecked_digest => Reread::Never,
             Some(_)
                 if known.member_may_have_served_start
-                    || read.is_long_open_ended_with_digest(internal_limits) =>
+                    || read.is_long_open_ended_with_digest(built_in_limits) =>
             {
                 Reread::Always
             }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use darter_common::metrics::Metrics;
 use darter_common::rate::RateLimits;
-use darter_common::sizes::InternalLimits;
+use darter_common::sizes::BuiltInLimits;
 use darter_store::{Blob, BlobStatus, Store, StoreError};
 use darter_swarm::identity::{ClusterKeys, NodeKey};
 use darter_swarm::node::SearchProgress;
@@ -59,7 +59,7 @@ pub struct PullContext {
     /// Chooses the piece size of blobs that have no geometry yet.
     pub piece_size: PieceSizeRule,
     /// The size thresholds, such as the length above which a file is shared in parts.
-    pub internal_limits: InternalLimits,
+    pub built_in_limits: BuiltInLimits,
     /// The node's metrics.
     pub metrics: Arc<Metrics>,
     /// Exports spans to a trace collector.
@@ -113,8 +113,8 @@ impl Pulls {
 
     /// Returns the size thresholds, such as the length above which a file is shared in parts.
     #[must_use]
-    pub fn internal_limits(&self) -> &InternalLimits {
-        &self.context.internal_limits
+    pub fn built_in_limits(&self) -> &BuiltInLimits {
+        &self.context.built_in_limits
     }
 
     /// Returns the blob if it is complete in the cache.

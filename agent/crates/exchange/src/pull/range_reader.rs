@@ -232,7 +232,7 @@ impl RangeReader {
             // cache, and a resumed download, whose digest can be checked only on the stored blob.
             if let Some(request) = self.request_if_responsible()
                 && RangeRead::new(request, request.range.clone())
-                    .needs_stored_copy(self.pulls.internal_limits())
+                    .needs_stored_copy(self.pulls.built_in_limits())
             {
                 self.pulls.context.store.forbid_stream_only(&request.task);
             }

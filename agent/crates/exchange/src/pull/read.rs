@@ -203,7 +203,7 @@ fn open_checked(mut range: PlannedRange) -> BoxFuture<'static, Result<BlobStream
         let check = range.check;
         let byte_range = range.read.range.clone();
         let length = byte_range.end - byte_range.start;
-        let withheld_end_bytes = range.blob.internal_limits().withheld_bytes;
+        let withheld_end_bytes = range.blob.built_in_limits().withheld_bytes;
         if matches!(check, Check::WithholdResumedEnd(_)) && length <= withheld_end_bytes {
             // The client gets no byte before the check, so any read of this range can still fail
             // with an error status.

@@ -43,10 +43,10 @@ impl NoCacheRequest {
     /// `None` if the client has not sent `no-cache`, or if the blob's digest will check the bytes.
     pub(super) fn prepare(pulls: &Arc<Pulls>, request: &BlobRequest) -> Option<Self> {
         let wanted = RangeRead::new(request, request.range.clone());
-        let internal_limits = pulls.internal_limits();
+        let built_in_limits = pulls.built_in_limits();
         // For a long, open-ended range the whole blob is pulled, so the digest covers that too.
         let is_checked_by_digest = wanted.has_digest
-            && (request.is_whole() || wanted.is_long_open_ended_with_digest(internal_limits));
+            && (request.is_whole() || wanted.is_long_open_ended_with_digest(built_in_limits));
         if !request.intent.has_sent_no_cache || is_checked_by_digest {
             return None;
         }

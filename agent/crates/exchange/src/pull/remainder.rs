@@ -84,7 +84,7 @@ pub(super) async fn open(
     Ok(withhold_end(
         bytes,
         Some(rest_length),
-        pulls.internal_limits().withheld_bytes,
+        pulls.built_in_limits().withheld_bytes,
     ))
 }
 

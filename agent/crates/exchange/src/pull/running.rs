@@ -323,7 +323,7 @@ fn bytes_that_must_fit(pulls: &Pulls, demand: &Demand<'_>, geometry: Geometry) -
     // wants little of it. The caller switches to parts when the bytes do not fit, so the whole
     // length must fit here.
     if missing_bytes > 0
-        && pulls.internal_limits().is_longer_than_two_parts(*length)
+        && pulls.built_in_limits().is_longer_than_two_parts(*length)
         && !is_excerpt(task)
     {
         *length

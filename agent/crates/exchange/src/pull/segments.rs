@@ -20,7 +20,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use darter_common::lock::lock;
-use darter_common::sizes::InternalLimits;
+use darter_common::sizes::BuiltInLimits;
 use darter_store::Blob;
 use darter_swarm::times;
 use darter_tracker::{RegisterRequest, TaskId, Tracker as _};
@@ -41,7 +41,7 @@ use super::{clients, ended};
 
 /// Pairs of an end offset and a length. A segment has the length of the first pair whose end offset
 /// lies beyond the segment's start. Both numbers are in units of
-/// [`InternalLimits::first_segment_bytes`]. For example, a segment that starts between 4 and 32
+/// [`BuiltInLimits::first_segment_bytes`]. For example, a segment that starts between 4 and 32
 /// units into the file is 4 units long.
 ///
 /// Early segments are short, so that clients get their first bytes soon. Later ones are longer, so
@@ -94,12 +94,12 @@ pub(super) fn open(
 
 /// Returns the full length of the segment at `offset`, including its padding byte. The file's last
 /// segment is shorter than that.
-fn full_segment_length(offset: u64, internal_limits: &InternalLimits) -> u64 {
+fn full_segment_length(offset: u64, built_in_limits: &BuiltInLimits) -> u64 {
     let units = SEGMENT_LENGTHS
         .iter()
-        .find(|(end, _)| offset < end * internal_limits.first_segment_bytes)
+        .find(|(end, _)| offset < end * built_in_limits.first_segment_bytes)
         .map_or(SEGMENT_LENGTH_MAX, |(_, length)| *length);
-    units * internal_limits.first_segment_bytes
+    units * built_in_limits.first_segment_bytes
 }
 
 /// A file that a client has requested.
@@ -174,7 +174,7 @@ impl SegmentedFile {
         while is_stored(offset) {
             store.discard_and_notify_subscribers(&self.segment_id(offset));
             // The padding byte does not count towards the offsets.
-            offset += full_segment_length(offset, self.pulls.internal_limits()) - 1;
+            offset += full_segment_length(offset, self.pulls.built_in_limits()) - 1;
         }
     }
 
@@ -242,7 +242,7 @@ impl SegmentDelivery {
                     return Ok(None);
                 };
                 let length = this.wait_for_segment_length(offset).await?;
-                let full_length = full_segment_length(offset, this.file.pulls.internal_limits());
+                let full_length = full_segment_length(offset, this.file.pulls.built_in_limits());
                 if length > full_length {
                     return Err(PullError::unsuited("members split the file differently"));
                 }
@@ -441,7 +441,7 @@ mod tests {
             let mut offset = 0;
             let mut count = 0;
             loop {
-                let full_length = full_segment_length(offset, &InternalLimits::DEFAULT);
+                let full_length = full_segment_length(offset, &BuiltInLimits::DEFAULT);
                 let padded_length = full_length.min(length - offset + 1);
                 offset += padded_length - 1;
                 count += 1;

@@ -12,7 +12,7 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use darter_common::lock::lock;
-use darter_common::sizes::InternalLimits;
+use darter_common::sizes::BuiltInLimits;
 use darter_store::SavedFile;
 use darter_tracker::TaskId;
 
@@ -60,7 +60,7 @@ impl SplitTasks {
         &self,
         task: TaskId,
         length: u64,
-        internal_limits: &InternalLimits,
+        built_in_limits: &BuiltInLimits,
     ) -> bool {
         let mut tasks = lock(&self.tasks);
         if tasks.contains(&(task, length)) {
@@ -69,7 +69,7 @@ impl SplitTasks {
         if tasks.len() >= SPLIT_TASKS_MAX {
             let oldest_small = tasks
                 .iter()
-                .position(|(_, length)| !internal_limits.is_longer_than_two_parts(*length));
+                .position(|(_, length)| !built_in_limits.is_longer_than_two_parts(*length));
             tasks.remove(oldest_small.unwrap_or(0));
         }
         tasks.push_back((task, length));
@@ -119,9 +119,9 @@ mod tests {
         let list = SplitTasks::open(Path::new("/nonexistent"));
         let task = |number: usize| TaskId::file(blake3::hash(&number.to_le_bytes()).into());
         let large_length = 1 << 40;
-        list.insert(task(0), large_length, &InternalLimits::DEFAULT);
+        list.insert(task(0), large_length, &BuiltInLimits::DEFAULT);
         for number in 1..=SPLIT_TASKS_MAX {
-            list.insert(task(number), 1, &InternalLimits::DEFAULT);
+            list.insert(task(number), 1, &BuiltInLimits::DEFAULT);
         }
         // Task 1, the oldest small one, has made room for the last task.
         let lengths = [0, 1, 2].map(|number| list.length(&task(number)));

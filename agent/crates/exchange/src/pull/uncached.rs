@@ -48,7 +48,7 @@ pub(super) async fn open(
 }
 
 /// Opens `range` like a request that bypasses the swarm. Unlike `open`, this applies no bandwidth
-/// limit, adds to no download's byte counts, and holds back no chunk.
+/// limit, does not count the bytes in a `Download`, and holds back no chunk.
 pub(super) async fn open_without_bandwidth_limit(
     pulls: &Pulls,
     request: &BlobRequest,

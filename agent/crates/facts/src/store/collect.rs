@@ -26,14 +26,9 @@ const COLLECT_TIMEOUT: Duration = Duration::from_secs(10);
 impl FactStore {
     /// Returns the cluster's facts that pass the filter.
     pub async fn collect_from_cluster(&self, filter: &FactFilter) -> Self {
-        let table_limits = lock(&self.exchange.table).internal_limits;
+        let table_limits = lock(&self.exchange.table).built_in_limits;
         // This store has no directory and no peers, so its facts are neither saved nor replicated.
-        let collected = Self::open(
-            None,
-            self.credentials_ttl,
-            MemberClient::new(None),
-            table_limits,
-        );
+        let collected = Self::open(None, self.grant_ttl, MemberClient::new(None), table_limits);
         // Rejected passwords are recorded in the scopes of whole servers. Merging such a rejection
         // revokes the password's grants, but only those that the table already has. So those scopes
         // are set aside and merged last.

@@ -18,7 +18,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use darter_common::clock::WallTime;
-use darter_common::sizes::{InternalLimits, LIMIT_REACHED_LOG_TARGET};
+use darter_common::sizes::{BuiltInLimits, LIMIT_REACHED_LOG_TARGET};
 use darter_tracker::Digest;
 
 use crate::fact::{DEFAULT_REPOSITORY_GRANT_TTL, Fact, FactValue, Facts, Grantee, Scope, Subject};
@@ -46,15 +46,15 @@ pub(super) struct FactTable {
     /// An estimate of the memory that the facts take.
     bytes: usize,
     /// The limits on the table's memory, and on the grants per repository.
-    pub(super) internal_limits: InternalLimits,
+    pub(super) built_in_limits: BuiltInLimits,
 }
 
 impl FactTable {
-    pub(super) fn new(scopes: ScopedFacts, internal_limits: InternalLimits) -> Self {
+    pub(super) fn new(scopes: ScopedFacts, built_in_limits: BuiltInLimits) -> Self {
         let mut table = Self {
             scopes,
             bytes: 0,
-            internal_limits,
+            built_in_limits,
         };
         // This computes `bytes`, and drops empty scopes.
         table.retain(|_, _, _| true);
@@ -66,7 +66,7 @@ impl FactTable {
     }
 
     pub(super) fn is_over_limit(&self) -> bool {
-        self.bytes > self.internal_limits.facts_bytes_max
+        self.bytes > self.built_in_limits.facts_bytes_max
     }
 
     pub(super) fn get(&self, scope: &Scope, subject: &Subject) -> Option<&Fact> {
@@ -106,7 +106,7 @@ impl FactTable {
         merged.merge(fact);
         // Eviction runs in another tokio task. Until it has run, new subjects are accepted as long
         // as the table is below twice its limit.
-        let has_room = self.bytes < 2 * self.internal_limits.facts_bytes_max
+        let has_room = self.bytes < 2 * self.built_in_limits.facts_bytes_max
             && text_bytes(scope, &subject, &merged) <= TEXT_BYTES_MAX;
         let is_skipped = match &before {
             Some(before) => *before == merged,
@@ -135,13 +135,9 @@ impl FactTable {
     }
 
     /// Removes expired grants, and with them the hashes of their credentials. Returns whether there
-    /// were any. `credentials_ttl` is the operator's limit on the age of grants (`login_ttl`), if
+    /// were any. `grant_ttl` is the operator's limit on the age of grants (`login_ttl`), if
     /// set.
-    pub(super) fn expire_grants(
-        &mut self,
-        credentials_ttl: Option<Duration>,
-        now: WallTime,
-    ) -> bool {
+    pub(super) fn expire_grants(&mut self, grant_ttl: Option<Duration>, now: WallTime) -> bool {
         let bytes_before = self.bytes;
         let subjects = self.scopes.values().flat_map(BTreeMap::keys);
         let image_pullers: BTreeSet<Grantee> = subjects
@@ -161,8 +157,8 @@ impl FactTable {
             // time at which the server last rejected it.
             let may_record_refusal =
                 fact.value().is_none() || subject.server_password_grantee(scope).is_some();
-            let lifetime = match credentials_ttl {
-                Some(credentials_ttl) => credentials_ttl,
+            let lifetime = match grant_ttl {
+                Some(grant_ttl) => grant_ttl,
                 // A grant for a pulled image does not expire here, but in
                 // `expire_grants_of_absent_images`. While a grantee has such a grant, its other
                 // grants and refusals are needed too, so they do not expire either.
@@ -253,7 +249,7 @@ impl FactTable {
         }
         ranked.sort_unstable_by_key(|(rank, ..)| *rank);
         for (_, scope, subject) in ranked {
-            if self.bytes <= self.internal_limits.facts_bytes_max / 8 * 7 {
+            if self.bytes <= self.built_in_limits.facts_bytes_max / 8 * 7 {
                 return;
             }
             let changed_at = |subject: &Subject| {
@@ -336,7 +332,7 @@ impl FactTable {
         let counted = grants
             .clone()
             .filter(|(subject, _)| subject.granted_image().is_none());
-        if counted.clone().count() < self.internal_limits.grants_per_repository_max {
+        if counted.clone().count() < self.built_in_limits.grants_per_repository_max {
             return;
         }
         tracing::debug!(target: LIMIT_REACHED_LOG_TARGET, "the limit on grants is reached");
@@ -435,11 +431,11 @@ pub(super) fn text_bytes(scope: &Scope, subject: &Subject, fact: &Fact) -> usize
 mod tests {
     use super::*;
 
-    const BYTES_MAX: usize = InternalLimits::DEFAULT.facts_bytes_max;
-    const GRANTS_MAX: usize = InternalLimits::DEFAULT.grants_per_repository_max;
+    const BYTES_MAX: usize = BuiltInLimits::DEFAULT.facts_bytes_max;
+    const GRANTS_MAX: usize = BuiltInLimits::DEFAULT.grants_per_repository_max;
 
     const DAY: Duration = Duration::from_secs(24 * 3600);
-    const UNSET_CREDENTIALS_TTL: Option<Duration> = None;
+    const UNSET_GRANT_TTL: Option<Duration> = None;
 
     /// An `is_in_use` for `evict`.
     fn none_in_use(_: &Scope, _: &Subject) -> bool {
@@ -561,8 +557,8 @@ mod tests {
         ] {
             put(&mut table, "a", subject, granted_at(1));
         }
-        assert!(!table.expire_grants(UNSET_CREDENTIALS_TTL, at(0).plus(DAY)));
-        assert!(table.expire_grants(UNSET_CREDENTIALS_TTL, at(1).plus(DAY)));
+        assert!(!table.expire_grants(UNSET_GRANT_TTL, at(0).plus(DAY)));
+        assert!(table.expire_grants(UNSET_GRANT_TTL, at(1).plus(DAY)));
         assert_eq!(table.scopes()[&scope("a")].len(), 2);
     }
 
@@ -585,7 +581,7 @@ mod tests {
         pull(&mut table, "b", 1);
         let later = at(1).plus(365 * DAY);
         table.expire_grants_of_absent_images(|digest| *digest == Digest::Sha256(hash(0)), later);
-        table.expire_grants(UNSET_CREDENTIALS_TTL, later);
+        table.expire_grants(UNSET_GRANT_TTL, later);
         let left: Vec<_> = table.scopes().values().flat_map(BTreeMap::keys).collect();
         assert_eq!(left, [&access(0), &image_on_node_grant]);
         table.expire_grants(Some(7 * DAY), later);
@@ -650,7 +646,7 @@ mod tests {
                 resolves_to(2),
             );
             put(&mut table, "a", older, resolves_to(1));
-            table.internal_limits.facts_bytes_max = table.bytes - 1;
+            table.built_in_limits.facts_bytes_max = table.bytes - 1;
             table.evict(|candidate| *candidate == digest(1), none_in_use);
             assert!(table.scopes().is_empty());
         }
@@ -665,7 +661,7 @@ mod tests {
             let fact = Fact::confirmed(FactValue::Blob(digest, 1), at(2));
             put(&mut table, "a", Subject::Manifest(digest), fact);
         }
-        table.internal_limits.facts_bytes_max = table.bytes / 2;
+        table.built_in_limits.facts_bytes_max = table.bytes / 2;
         table.evict(|digest| *digest != Digest::Sha256(hash(0)), none_in_use);
         assert!(!table.is_over_limit());
         assert!(table.get(&scope("a"), &block).is_some());
@@ -682,7 +678,7 @@ mod tests {
                 granted_at(1 + number as u64),
             );
         }
-        table.internal_limits.facts_bytes_max = table.bytes / 2;
+        table.built_in_limits.facts_bytes_max = table.bytes / 2;
         let is_on_node = |_: &Digest| false;
         table.evict(is_on_node, |_, subject| *subject == access(0));
         assert!(table.get(&scope("a"), &access(0)).is_some());

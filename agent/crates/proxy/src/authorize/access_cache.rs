@@ -5,7 +5,7 @@ use std::num::NonZeroUsize;
 use std::time::Duration;
 
 use darter_common::headers::fits_in_cache_entry;
-use darter_common::sizes::{InternalLimits, LIMIT_REACHED_LOG_TARGET};
+use darter_common::sizes::{BuiltInLimits, LIMIT_REACHED_LOG_TARGET};
 use darter_facts::fact::Scope;
 use darter_images::manifest::Descriptor;
 use darter_tracker::Digest;
@@ -48,9 +48,9 @@ pub(super) struct AccessCache {
 }
 
 impl AccessCache {
-    pub(super) fn new(internal_limits: &InternalLimits) -> Self {
+    pub(super) fn new(built_in_limits: &BuiltInLimits) -> Self {
         Self {
-            access_results: GrantCache::new(internal_limits.access_results_max),
+            access_results: GrantCache::new(built_in_limits.access_results_max),
             client_refusals: LruCache::new(REMEMBERED_MAX),
             blob_lengths: LruCache::new(REMEMBERED_MAX),
         }

@@ -14,7 +14,7 @@ use std::sync::{Arc, Mutex};
 use argon2::Argon2;
 use darter_common::lock::lock;
 use darter_common::server::Server;
-use darter_common::sizes::InternalLimits;
+use darter_common::sizes::BuiltInLimits;
 use darter_common::table::LruTable;
 use darter_config::Redacted;
 use darter_facts::FactStore;
@@ -82,7 +82,7 @@ impl PasswordHasher {
     pub(super) fn new(
         secrets: &[Redacted<Vec<u8>>],
         facts: Arc<FactStore>,
-        internal_limits: &InternalLimits,
+        built_in_limits: &BuiltInLimits,
     ) -> Self {
         Self {
             current_keys: secrets
@@ -90,7 +90,7 @@ impl PasswordHasher {
                 .map(|secret| credentials_key(secret.expose()))
                 .collect(),
             facts,
-            memory_kib: internal_limits.credentials_hash_memory_kib,
+            memory_kib: built_in_limits.credentials_hash_memory_kib,
             slow_hashes: LruTable::default(),
             hash_permit: Arc::default(),
             deferred_work_permit: tokio::sync::Mutex::default(),
@@ -255,7 +255,7 @@ mod tests {
         let hasher = PasswordHasher::new(
             &secrets,
             FactStore::without_peers_or_disk().into(),
-            &InternalLimits::DEFAULT,
+            &BuiltInLimits::DEFAULT,
         );
         let repository = Repository {
             registry: "https://r.example".parse().unwrap(),
@@ -298,7 +298,7 @@ mod tests {
         let hasher = PasswordHasher::new(
             &secrets,
             FactStore::without_peers_or_disk().into(),
-            &InternalLimits::DEFAULT,
+            &BuiltInLimits::DEFAULT,
         );
         let repository = Repository {
             registry: "https://r.example".parse().unwrap(),

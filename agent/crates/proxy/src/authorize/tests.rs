@@ -45,9 +45,9 @@ fn authorizer(upstream: Arc<Upstream>) -> Authorizer {
         facts.into(),
         &[secret],
         Some(CREDENTIALS_TTL),
-        &InternalLimits {
+        &BuiltInLimits {
             credentials_hash_memory_kib: 8,
-            ..InternalLimits::DEFAULT
+            ..BuiltInLimits::DEFAULT
         },
     )
 }

@@ -11,7 +11,7 @@ use std::time::Duration;
 use darter_common::expiring::Expiring;
 use darter_common::headers::fits_in_cache_entry;
 use darter_common::lock::lock;
-use darter_common::sizes::{InternalLimits, LIMIT_REACHED_LOG_TARGET};
+use darter_common::sizes::{BuiltInLimits, LIMIT_REACHED_LOG_TARGET};
 use darter_upstream::{Auth, CredentialHash, UpstreamRequest};
 use http::Uri;
 use tokio::sync::Semaphore;
@@ -49,11 +49,11 @@ pub(crate) struct HubGrants {
 }
 
 impl HubGrants {
-    pub(crate) fn new(internal_limits: &InternalLimits) -> Self {
+    pub(crate) fn new(built_in_limits: &BuiltInLimits) -> Self {
         Self {
-            files: Mutex::new(GrantCache::new(internal_limits.hub_grants_max)),
+            files: Mutex::new(GrantCache::new(built_in_limits.hub_grants_max)),
             prepared: Arc::new(Expiring::new(
-                internal_limits.hub_grants_max,
+                built_in_limits.hub_grants_max,
                 PREPARATION_INTERVAL,
             )),
             preparations: BackgroundTasks::new(PREPARATIONS_MAX),

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use darter_common::sizes::InternalLimits;
+use darter_common::sizes::BuiltInLimits;
 
 use crate::adapter::{Adapter, Services};
 use crate::client_request::{ClientRequest, Item};
@@ -28,12 +28,12 @@ impl Adapters {
     pub(super) fn new(
         services: Arc<Services>,
         registry_state: RegistryState,
-        internal_limits: &InternalLimits,
+        built_in_limits: &BuiltInLimits,
     ) -> Self {
         Self {
             services,
             registry_state,
-            hub_grants: HubGrants::new(internal_limits),
+            hub_grants: HubGrants::new(built_in_limits),
             linked_hosts: Arc::new(LinkedHosts::default()),
             s3: S3State::new(),
         }

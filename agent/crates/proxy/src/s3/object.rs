@@ -200,10 +200,10 @@ impl KnownObjects {
     }
 }
 
-/// Returns an ID for all versions of an object, as one signer requests it. No task with this ID is
-/// pulled. Members exchange the object's description under it. `adapter::VersionGuard` also records
-/// aborted downloads under it, to keep a client from resuming one with the bytes of another
-/// version.
+/// Returns an ID for whichever version of an object the URL returns, as one signer requests it. No
+/// task with this ID is pulled. Members exchange the object's description under it.
+/// `adapter::VersionGuard` also records aborted downloads under it, to keep a client from resuming
+/// one with the bytes of another version.
 pub(super) fn versionless_id(request: &UpstreamRequest, signer: &str) -> TaskId {
     TaskId::file(*key(request, signer).as_bytes())
 }

@@ -10,7 +10,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use bytes::Bytes;
 use darter_common::metrics::Metrics;
-use darter_common::sizes::InternalLimits;
+use darter_common::sizes::BuiltInLimits;
 use darter_config::{HostNames, WhenRegistryDown};
 use darter_exchange::pull::{
     BlobRequest, BlobStream, ClientIdentity, CorruptionEvidence, PullError, ReadIntent, TaskNames,
@@ -89,11 +89,11 @@ pub(super) fn mirror_of(registry: String) -> ProxySettings {
         trusted_registries: Vec::new(),
         mirror_port_upstreams: Vec::new(),
         when_registry_down: WhenRegistryDown::Seen.into(),
-        credentials_ttl: Some(CREDENTIALS_TTL),
+        grant_ttl: Some(CREDENTIALS_TTL),
         credential_providers: None,
-        internal_limits: InternalLimits {
+        built_in_limits: BuiltInLimits {
             credentials_hash_memory_kib: 8,
-            ..InternalLimits::DEFAULT
+            ..BuiltInLimits::DEFAULT
         },
         secrets: vec![Redacted::new(b"secret".into())],
         grant_sharing: None,

@@ -67,7 +67,7 @@ impl Author<'_> {
         matches!(project.site.kind(), SiteKind::Files | SiteKind::Bucket)
             && self
                 .settings
-                .internal_limits
+                .built_in_limits
                 .is_longer_than_two_parts(USUAL_BYTES as u64)
     }
 

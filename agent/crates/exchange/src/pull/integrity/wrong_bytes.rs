@@ -15,7 +15,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use darter_common::clock;
-use darter_common::sizes::InternalLimits;
+use darter_common::sizes::BuiltInLimits;
 use darter_store::Blob;
 use darter_swarm::node::SearchProgress;
 use darter_swarm::wire::{DamageNotice, OpeningFrame};
@@ -115,14 +115,14 @@ impl WrongCopy {
 /// Returns the greatest offset that a client can reach in an unverified blob, and so resume at.
 pub(in crate::pull) fn resume_offset_max(
     geometry: &Geometry,
-    internal_limits: &InternalLimits,
+    built_in_limits: &BuiltInLimits,
 ) -> u64 {
     // Until the digest has matched, the agent withholds the last `withheld_bytes` of a resumed
     // download, and the last piece of a whole download. Either may have happened, so the greater
     // offset counts.
     let resumed_download_reach = geometry
         .length()
-        .saturating_sub(internal_limits.withheld_bytes);
+        .saturating_sub(built_in_limits.withheld_bytes);
     let last_piece = geometry.last();
     resumed_download_reach.max(geometry.offset(last_piece))
 }
@@ -202,7 +202,7 @@ pub async fn check_resumption(
     // Only a range that reaches the end of the file may resume a download. It is `OpenEnded` if the
     // client has named no last byte. Otherwise it is `Closed` if it is long, or if the client is
     // known to resume that way. The rest are `ShortFinal`.
-    let is_refused = match Resumption::classify(intent, range, length, pulls.internal_limits()) {
+    let is_refused = match Resumption::classify(intent, range, length, pulls.built_in_limits()) {
         Some(Resumption::OpenEnded) => homes_refuse(Some(range.start)).await,
         // This may also be the last request of a new download that goes range by range.
         Some(Resumption::Closed) => homes_refuse(ONLY_IF_RECENT).await,

@@ -151,12 +151,12 @@ impl PartsReader {
         });
         let parts_fitting_in_cache = pulls.context.store.max_bytes()
             / AHEAD_CACHE_SIZE_DIVISOR
-            / pulls.internal_limits().part_bytes;
+            / pulls.built_in_limits().part_bytes;
         Ok(Self {
             current_part: current_part.fuse(),
             pending_parts: VecDeque::new(),
             pending_parts_max: parts_fitting_in_cache.clamp(1, PARTS_AHEAD_MAX as u64) as usize,
-            next_offset: part_end(offset, pulls.internal_limits()),
+            next_offset: part_end(offset, pulls.built_in_limits()),
             space_timeout: SPACE_TIMEOUT,
             verifier,
             start_offset: offset,
@@ -171,7 +171,7 @@ impl PartsReader {
     fn into_stream(self) -> BlobStream {
         let is_verified = self.verifier.is_some();
         let length = self.remaining_bytes;
-        let withheld_bytes = self.file.pulls.internal_limits().withheld_bytes;
+        let withheld_bytes = self.file.pulls.built_in_limits().withheld_bytes;
         let chunks = stream::try_unfold(self, |mut reader| async {
             let next = reader.next_verified().await;
             reader.error = next.as_ref().err().cloned();
@@ -267,7 +267,7 @@ impl PartsReader {
             if let Some(verifier) = &mut self.verifier {
                 verifier.begin_part(copy);
             }
-            self.next_offset += self.file.pulls.internal_limits().part_bytes;
+            self.next_offset += self.file.pulls.built_in_limits().part_bytes;
         }
     }
 
@@ -280,7 +280,7 @@ impl PartsReader {
             download,
         } = &self.file;
         let range = &request.range;
-        let part_bytes = pulls.internal_limits().part_bytes;
+        let part_bytes = pulls.built_in_limits().part_bytes;
         let runs_ahead = download.runs_ahead_max.load(Ordering::Relaxed);
         // `runs_ahead` is how many runs this node may open beside the current part's, and each part
         // ahead needs one. It is zero if the upstream's rate limits leave this node only one run.
@@ -402,8 +402,8 @@ impl FileInParts {
     /// Returns the request for the part that contains `offset`, starting there.
     fn part_request(&self, offset: u64) -> BlobRequest {
         let file = &*self.request;
-        let start = part_start(offset, self.pulls.internal_limits());
-        let end = part_end(offset, self.pulls.internal_limits()).min(file.length);
+        let start = part_start(offset, self.pulls.built_in_limits());
+        let end = part_end(offset, self.pulls.built_in_limits()).min(file.length);
         let mut upstream_request = file.upstream_request.clone();
         upstream_request.part = Some(FilePart {
             start,
@@ -469,7 +469,7 @@ impl FileInParts {
         if request.range.start > 0 {
             pulls.integrity.avoid_peers(request.task, no_proofs);
         }
-        for (part, _) in parts_of(request.task, request.length, pulls.internal_limits()) {
+        for (part, _) in parts_of(request.task, request.length, pulls.built_in_limits()) {
             match pulls.find_complete(&part) {
                 Some(blob) => distrust::discard_poisoned(pulls, &blob),
                 // The part was evicted here, but peers may still have it.

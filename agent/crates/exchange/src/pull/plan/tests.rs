@@ -56,11 +56,7 @@ fn serve(form: Form) -> Next {
 
 fn assert_plans<const N: usize>(cases: [(&str, RangeRead, Knowledge, Next); N]) {
     for (name, read, known, next) in cases {
-        assert_eq!(
-            plan(&read, &known, &InternalLimits::DEFAULT),
-            next,
-            "{name}"
-        );
+        assert_eq!(plan(&read, &known, &BuiltInLimits::DEFAULT), next, "{name}");
     }
 }
 

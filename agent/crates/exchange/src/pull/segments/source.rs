@@ -200,7 +200,7 @@ impl SegmentedFile {
             let segment_offset = next_offset;
             let padded_length = bytes.len() as u64;
             let is_last =
-                padded_length < full_segment_length(segment_offset, self.pulls.internal_limits());
+                padded_length < full_segment_length(segment_offset, self.pulls.built_in_limits());
             if is_last && segment_offset < store_from {
                 // The file ends before `store_from`, so it is shorter than when the earlier
                 // segments were read.
@@ -240,7 +240,7 @@ impl SegmentedFile {
     async fn read_segment(&self, body: &mut RangeBody, offset: u64) -> Result<Bytes, PullError> {
         let download = &self.download;
         let unpadded_length =
-            full_segment_length(offset, self.pulls.internal_limits()) as usize - 1;
+            full_segment_length(offset, self.pulls.built_in_limits()) as usize - 1;
         let mut bytes = BytesMut::new();
         while bytes.len() < unpadded_length {
             download.bandwidth_limit.wait_for_capacity().await;

@@ -105,7 +105,7 @@ impl PullIo {
             // This is the greatest offset that a client can have reached in the unverified blob.
             let resume_offset_max = wrong_bytes::resume_offset_max(
                 self.pull_handle().blob.geometry(),
-                pulls.internal_limits(),
+                pulls.built_in_limits(),
             );
             pulls
                 .integrity

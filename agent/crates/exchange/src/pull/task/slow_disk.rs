@@ -44,17 +44,17 @@ impl PullIo {
             return;
         }
         let length = pull_handle.blob.geometry().length();
-        let internal_limits = pulls.internal_limits();
+        let built_in_limits = pulls.built_in_limits();
         let pull_error = None;
         let name = self.snapshot(node, pull_error).name;
         // A reader that continues in parts needs room in the write buffer for its current part and
         // the next. The buffer's size is `None` if the disk keeps up, and `None` is less than any
         // `Some`.
         let two_parts_fit = pulls.context.store.buffer_limit_if_disk_is_behind()
-            >= Some(2 * internal_limits.part_bytes);
+            >= Some(2 * built_in_limits.part_bytes);
         // A pull tries to truncate its blob only once, so an earlier probe rules it out.
         let may_continue_in_parts = two_parts_fit
-            && internal_limits.is_longer_than_two_parts(length)
+            && built_in_limits.is_longer_than_two_parts(length)
             && self.range_support_probe.is_none();
         // Each part is requested only later, with a client's credentials, so those must not expire.
         let long_lived_request = self.clients.long_lived_request(WallTime::now().into());
