@@ -25,7 +25,8 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// This many consecutive failures confirm a [`Streak`], if they span at least [`FAILING_TIME_MIN`].
 const FAILURES_MIN: u32 = 3;
 
-/// A series of failures that has lasted less than this shows neither an outage nor a limit.
+/// How long a series of failures must have lasted before `FAILURES_MIN` failures confirm an outage
+/// or a rate limit.
 const FAILING_TIME_MIN: Duration = Duration::from_secs(4);
 
 /// An upstream that is silent for this long is suspect, and is probed.

@@ -34,7 +34,8 @@ pub enum MemberRequest {
     /// Has the receiver probe an upstream.
     Probe(ProbeRequest),
     /// Gives the receiver the keys with which facts hash credentials. Each is derived from a secret
-    /// of the cluster, so a new member cannot compute those of former secrets. See `store::keys`.
+    /// of the cluster, so a new member cannot compute those of former secrets. See
+    /// `crate::store::keys`.
     LoginKeys(Vec<DatedCredentialsKey>),
 }
 

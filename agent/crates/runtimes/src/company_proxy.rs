@@ -21,7 +21,7 @@ pub(super) fn find(setup: &RuntimeSetup<'_>) -> Option<Problem> {
         }
         RuntimeKind::Crio => CRIO_SERVICE,
         // If dockerd has a proxy other than the agent, `darter node configure` fails anyway, in
-        // `proxy::refuse_other_proxy`.
+        // `crate::proxy::refuse_other_proxy`.
         RuntimeKind::Docker => return None,
     };
     let unit = SystemdUnit::read(&setup.host_fs, unit_name).ok()?;

@@ -266,7 +266,8 @@ fn reason_to_skip(
     }
     let (url, table) = first_host(&settings.document, &setup.agent_url())?;
     // If the first host is a mirror, no reason is returned here. Adding the agent then calls
-    // `upstream::find`, which fails with its own reason if the agent would bypass that mirror.
+    // `crate::upstream::find`, which fails with its own reason if the agent would bypass that
+    // mirror.
     if !url.is_empty()
         && !api_base_url(url, table)
             .is_some_and(|base| upstream::is_registry_itself(&base, registry))
