@@ -5,7 +5,7 @@
 //! `-- --gib 4`, and `-- tcp quic` to select transports. CPU time, unlike wall time, is stable on a
 //! busy machine. Work in kernel threads is not included. Each transport runs in two dedicated
 //! processes, a server that sends pieces and a client that receives them. Both report their CPU
-//! time for the transfer, without their setup.
+//! time for the transfer, which includes opening the connections.
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
@@ -258,7 +258,7 @@ async fn run_role(role: &str, transport_name: &str, dir: &Path, gib: u64) {
         println!("{}", cpu_seconds() - cpu_seconds_before);
         serving.abort();
     } else {
-        // The client's setup is not measured.
+        // Creating the destination is not measured.
         let destination = transport_name.starts_with("file").then(|| {
             let store = open_store(dir, "get");
             let (task, geometry) = task_and_geometry(piece_count);

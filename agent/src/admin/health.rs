@@ -25,8 +25,8 @@ use super::members;
 use super::runtime::{self, RuntimeConfigStatus};
 use super::state::AdminState;
 
-/// A client's `CONNECT` tunnel that carries this much probably carries layers. Token services and
-/// package mirrors send less.
+/// If the clients' `CONNECT` tunnels to a host carry this much, they probably carry layers. Token
+/// services and package mirrors send less.
 pub(super) const LARGE_DOWNLOAD_BYTES_MIN: u64 = 10 * 1024 * 1024;
 
 /// The start of the message with which the check `tunnels` passes although it has found
@@ -191,8 +191,11 @@ impl NodeHealth {
         // `cache.runtime_socket` is set, because that setting lets the agent find them. Then layers
         // that the agent has not served are no problem once any client has used the agent.
         let may_be_local_image = admin.expects_unpulled_images && misses.has_seen_client();
-        // If some blobs do not fit the cache, a bypass stays a problem even after the swarm has
-        // served another layer. A blob that exceeds the cache can still pass through it in parts.
+        // A miss normally stops being a problem once the swarm has served another layer. But if
+        // some blobs do not fit the cache, a bypass after a failed pull stays a problem, because
+        // the other layer may merely have been smaller.
+        //
+        // A blob that exceeds the cache can still pass through it in parts.
         // Its reader needs space for two parts, so splitting helps only a blob that is longer than
         // that. If it helps the smallest blob that exceeds the cache, it helps all of them.
         let smallest_oversize_bytes = admin.store.max_bytes().saturating_add(1);
@@ -234,7 +237,8 @@ impl NodeHealth {
         let blind_tunnel_bytes = admin.metrics.blind_tunnels.bytes_by_host();
         // `runtime_bypasses` has the layers for which the runtime has *skipped the agent*: it has
         // got them without the agent serving them. If blind tunnels account for all bytes of such
-        // layers, the check `tunnels` reports them, and the check `clients` does not.
+        // layers, they are left to the check `tunnels`, and the check `clients` does not report
+        // them.
         let were_layers_tunnelled = blind_tunnel_bytes.values().sum::<u64>()
             >= admin.metrics.runtime_bypasses.bypassed_bytes();
         // Such a layer counts only if it came after the runtime was configured. It stops

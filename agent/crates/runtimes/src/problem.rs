@@ -18,6 +18,7 @@ use darter_common::readable::abbreviated_list;
 use darter_common::runtime::Runtime;
 use darter_config::HostPort;
 use darter_tools::atomic_file;
+use rustix::fs::{Mode, OFlags};
 use serde::{Deserialize, Serialize};
 
 /// The file in the cache directory. It holds a JSON list, which is empty if all is well.
@@ -306,13 +307,11 @@ pub fn load(cache_dir: &Path) -> Option<SavedProblems> {
     let path = cache_dir.join(PROBLEMS_FILE);
     // `darter node configure` reads this file as root. The directory belongs to the agent's user,
     // who could put a link or a pipe in the file's place.
-    let metadata = fs::symlink_metadata(&path).ok()?;
-    if !metadata.is_file() {
-        return None;
-    }
+    let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
+    let file = fs::File::from(rustix::fs::open(path, flags, Mode::empty()).ok()?);
+    let metadata = file.metadata().ok().filter(fs::Metadata::is_file)?;
     let mut bytes = Vec::new();
-    let mut file = fs::File::open(path).ok()?.take(FILE_BYTES_MAX);
-    file.read_to_end(&mut bytes).ok()?;
+    file.take(FILE_BYTES_MAX).read_to_end(&mut bytes).ok()?;
     Some(SavedProblems {
         problems: serde_json::from_slice(&bytes).ok()?,
         saved_at: metadata.modified().ok()?,
