@@ -56,7 +56,7 @@ pub(super) async fn run(
             },
             Some(ended) = jobs.join_next() => {
                 if let Ok((task, is_complete)) = ended {
-                    tracing::debug!(%task, ?is_complete, "a seed's background pull has ended");
+                    tracing::debug!(%task, kept = ?is_complete, "a seed's background pull has ended");
                 }
             }
         }

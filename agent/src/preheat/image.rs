@@ -46,6 +46,7 @@ impl PlatformFilter {
                     listed
                         .variant
                         .as_deref()
+                        .filter(|variant| !variant.is_empty())
                         .or(basic_variant(&listed.architecture)),
                 ];
                 wanted

@@ -121,6 +121,39 @@ async fn a_full_cache_is_reported() {
     assert_eq!(told.matches(warning).count(), 1, "{told}");
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_rule_for_plain_http_applies_at_the_mirror_port_of_a_plain_registry() {
+    let mut stage = Stage::start(StagePlan {
+        agents: 1,
+        layers: vec![MIB],
+        tls: false,
+        overrides: json!({"registries": {"{host}": {"insecure_http": true}}}),
+        ..StagePlan::default()
+    })
+    .await;
+    let remote = format!("http://{}", stage.registry.address());
+    let listen = format!("{}:65010", stage.agent(0).addresses().proxy.ip());
+    stage
+        .restart_all(|config| {
+            config["registry_mirror"] =
+                json!({"listeners": [{"listen": listen, "remote": remote}]});
+            config["rules"] = json!([{"regex": format!("^{remote}/"), "direct": true}]);
+        })
+        .await;
+    let at_port = crate::wire::RequestPath::To(listen.parse().unwrap(), None);
+    let layer = &stage.image.layers()[0];
+    let path = stage.blob_path(&layer.digest());
+    for _ in 0..2 {
+        assert!(
+            crate::wire::get(&at_port, &path, &[])
+                .await
+                .status
+                .is_success()
+        );
+    }
+    assert_eq!(stage.sent(layer).body_bytes, 2 * MIB);
+}
+
 /// With only a `direct` rule, unmatched requests bypass the swarm too.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn blobs_without_a_swarm_rule_are_reported_once() {

@@ -41,10 +41,18 @@ pub fn redact(url: impl std::fmt::Display) -> String {
 /// needs no scheme, and allows any character in the password.
 #[must_use]
 pub fn redact_password(name: &str) -> String {
-    let start = name.find("://").map_or(0, |at| at + "://".len());
+    let start = name
+        .split_once("://")
+        .filter(|(scheme, _)| !scheme.contains([':', '@']))
+        .map_or(0, |(scheme, _)| scheme.len() + "://".len());
     let (scheme, rest) = name.split_at(start);
-    match rest.rsplit_once('@') {
-        Some((before, after)) if is_user_and_password(before, after) => {
+    let is_digest = |text: &str| text.starts_with("sha256:") || text.starts_with("sha512:");
+    let last_split = rest
+        .rmatch_indices('@')
+        .map(|(at, _)| (&rest[..at], &rest[at + 1..]))
+        .find(|(_, after)| !is_digest(after));
+    match last_split {
+        Some((before, after)) if is_user_and_password(before) => {
             // If the `@` follows a `?`, the text after it may be the rest of a query.
             if before.contains('?') {
                 format!("{scheme}{REDACTED}")
@@ -63,17 +71,15 @@ pub fn redact_passwords_in(text: &str) -> String {
     words.map(redact_password).collect()
 }
 
-/// Returns whether the text before an `@` is `USER:PASSWORD`, as opposed to `HOST:PORT/PATH`, or to
-/// `IMAGE:TAG` before a digest.
-fn is_user_and_password(before: &str, after: &str) -> bool {
+/// Returns whether the text before an `@` is `USER:PASSWORD`, as opposed to `HOST:PORT/PATH`.
+fn is_user_and_password(before: &str) -> bool {
     let Some((_, password)) = before.split_once(':') else {
         return false;
     };
     let is_port_and_path = password
         .split_once('/')
         .is_some_and(|(port, _)| port.parse::<u16>().is_ok());
-    let is_before_digest = after.starts_with("sha256:") || after.starts_with("sha512:");
-    !is_port_and_path && !is_before_digest
+    !is_port_and_path
 }
 
 /// Applies [`redact`] to each URL or path in a text, such as a server's error page.
@@ -123,6 +129,11 @@ mod tests {
             (
                 "'a:pw@host/app:1' is wrong",
                 "'[redacted]@host/app:1' is wrong",
+            ),
+            ("a:pw@host/app@sha256:ab", "[redacted]@host/app@sha256:ab"),
+            (
+                "a:pw@host/f?next=https://x",
+                "[redacted]@host/f?next=https://x",
             ),
             (
                 "htp://a:p#w/@x@host:99999/f",

@@ -10,7 +10,7 @@ use std::time::Duration;
 use darter_common::image::ImageReference;
 use darter_common::labels::LabelSelector;
 use darter_common::model::{self, FilePatterns, Model};
-use darter_common::url::redact;
+use darter_common::url::{redact, redact_password};
 use http::Uri;
 
 use super::read::{TreeReader, join_key_path};
@@ -112,7 +112,7 @@ impl HoldEntry {
             let syntax_error = |_| {
                 format!(
                     "source: '{}' is not an image, hf://ORG/MODEL or a URL",
-                    redact(text)
+                    redact(redact_password(text))
                 )
             };
             HoldSource::Image(text.parse().map_err(syntax_error)?)

@@ -370,7 +370,8 @@ pub(super) fn closest_name<S: AsRef<str>>(
 
 /// Parses a scalar with `FromStr`.
 pub(crate) fn parsed<T: std::str::FromStr<Err: std::fmt::Display>>(text: &str) -> ParseResult<T> {
-    text.parse().map_err(|error| format!("'{text}': {error}"))
+    text.parse()
+        .map_err(|error| format!("'{}': {error}", darter_common::url::redact_password(text)))
 }
 
 #[cfg(test)]

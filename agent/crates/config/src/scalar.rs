@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use darter_common::image::ImageReference;
-use darter_common::url::redact;
+use darter_common::url::{redact, redact_password};
 use darter_store::DiskSpace;
 use darter_swarm::tags::TAG_TTL_MAX;
 use darter_tracker::{PieceSizeRule, Role};
@@ -380,7 +380,7 @@ impl UrlPurpose {
     fn error_message(self, text: &str, why: &str) -> String {
         format!(
             "'{}' is not the URL of {}, as in {}: {why}",
-            redact(text),
+            redact(redact_password(text)),
             self.server_kind,
             self.example
         )

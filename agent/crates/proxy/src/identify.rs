@@ -543,8 +543,15 @@ impl RequestIdentifier {
                 ..RuleDecision::UNMATCHED
             }
         } else {
-            self.rules
-                .decide_mirrored([&mirrored.named_url, &mirrored.contacted_url])
+            let mut urls = vec![&mirrored.named_url, &mirrored.contacted_url];
+            // A mirror port's registry may be named with `https` although the operator has written
+            // it with `http` (see `registry_of_mirror_port`). A rule may use either scheme.
+            let url_with_actual_scheme = inbound.mirror_port_registry.as_ref().and_then(|_| {
+                let server = self.upstream.server_of(&mirrored.named_url).ok()?;
+                server.url(mirrored.named_url.path_and_query()?.as_str())
+            });
+            urls.extend(&url_with_actual_scheme);
+            self.rules.decide_mirrored(&urls)
         };
         let is_at_pull_through_cache = mirrored.contacted_url != mirrored.named_url;
         // `classify` replaces `Item::Other`.
@@ -592,7 +599,7 @@ impl RequestIdentifier {
                 shares_registry_content,
                 operator_excludes_swarm,
                 ..
-            } = self.rules.decide_mirrored([url, contacted_url]);
+            } = self.rules.decide_mirrored(&[url, contacted_url]);
             decision.shares_registry_content = shares_registry_content;
             decision.operator_excludes_swarm = operator_excludes_swarm;
         }

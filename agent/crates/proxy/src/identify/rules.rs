@@ -135,27 +135,29 @@ impl Rules {
         }
     }
 
-    /// Matches a request of a client that uses the agent as a mirror. `urls` has the URL at the
-    /// server that the client has named, and the URL that the agent contacts, which may be at a
-    /// pull-through cache. A rule may match either. Images and packages need no rule to be served
-    /// by the swarm. Nothing is rewritten.
-    pub(crate) fn decide_mirrored(&self, urls: [&Uri; 2]) -> RuleDecision<'_> {
+    /// Matches a request of a client that uses the agent as a mirror. `urls` begins with the URL at
+    /// the server that the client has named. The others are URLs that the agent may contact for it,
+    /// such as that at a pull-through cache. A rule may match any of them. Images and packages need
+    /// no rule to be served by the swarm. Nothing is rewritten.
+    pub(crate) fn decide_mirrored(&self, urls: &[&Uri]) -> RuleDecision<'_> {
         let first_match = |texts: &[String]| {
             let matches = |rule: &&RuleConfig| texts.iter().any(|text| rule.regex.is_match(text));
             self.rules.iter().find(matches)
         };
         let is_not_catch_all = |rule: &&RuleConfig| !rule.regex.is_match(UNRELATED_URL);
-        let url_rule = first_match(&urls.map(Uri::to_string));
-        let blob_urls: Vec<String> = urls.into_iter().filter_map(placeholder_blob_url).collect();
+        let url_rule = first_match(&Vec::from_iter(urls.iter().map(ToString::to_string)));
+        let blob_urls: Vec<String> = urls
+            .iter()
+            .copied()
+            .filter_map(placeholder_blob_url)
+            .collect();
         let blob_rule = first_match(&blob_urls);
         // A catch-all rule does not keep the images of a mirror's clients out of the swarm.
         let image_rule = url_rule
             .filter(is_not_catch_all)
             .or(blob_rule.filter(is_not_catch_all));
-        let [named_url, _] = urls;
-        let is_package = PACKAGE_SUFFIXES
-            .iter()
-            .any(|suffix| named_url.path().ends_with(suffix));
+        let path = urls.first().map_or("", |url| url.path());
+        let is_package = PACKAGE_SUFFIXES.iter().any(|suffix| path.ends_with(suffix));
         RuleDecision {
             shares_registry_content: !image_rule.is_some_and(|rule| rule.direct),
             shares_files: url_rule.map_or(is_package, |rule| !rule.direct),
@@ -248,7 +250,7 @@ mod tests {
                         .unwrap()
                 };
                 let rules = Rules::new(&rules);
-                let decision = rules.decide_mirrored([&url("registry"), &url("cache")]);
+                let decision = rules.decide_mirrored(&[&url("registry"), &url("cache")]);
                 assert_eq!(
                     decision.shares_registry_content, uses_swarm,
                     "{rules:?} {rest}"

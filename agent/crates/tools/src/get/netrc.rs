@@ -80,7 +80,10 @@ fn parse_entries(text: &str) -> Result<Vec<NetrcEntry>, UnclosedQuote> {
                 .split_whitespace()
                 .next()
                 .is_some_and(|word| word.eq_ignore_ascii_case("default"));
-        if begins_entry(line) && !is_value {
+        let has_credentials = entries
+            .last()
+            .is_some_and(|entry: &NetrcEntry| entry.login.is_some() || entry.password.is_some());
+        if begins_entry(line, has_credentials) && !is_value {
             // This line ends the entry above, even if the line is commented out, or if that entry
             // lacks its last value. After `# machine b`, a `password` on the next line must not
             // count for the host above. It goes to this placeholder, which matches no host.
@@ -127,8 +130,10 @@ fn parse_entries(text: &str) -> Result<Vec<NetrcEntry>, UnclosedQuote> {
 }
 
 /// Returns whether a line is `machine HOST` or `default`, alone or followed by `login`, `password`,
-/// `account` or a remark such as `(old)`. The line may be commented out.
-fn begins_entry(line: &str) -> bool {
+/// `account` or a remark such as `(old)`. The line may be commented out. Any words may follow
+/// `machine HOST` if `is_after_credentials`: the entry above then has a login or a password
+/// already, and must not get those of another host.
+fn begins_entry(line: &str, is_after_credentials: bool) -> bool {
     let line = line.to_ascii_lowercase();
     let words: Vec<&str> = line
         .trim_start()
@@ -136,6 +141,7 @@ fn begins_entry(line: &str) -> bool {
         .split_whitespace()
         .collect();
     match words.as_slice() {
+        ["machine", _, ..] if is_after_credentials => true,
         ["machine", _, fields @ ..] | ["default", fields @ ..] => {
             fields.first().is_none_or(|next| {
                 let is_remark = !next.starts_with(char::is_alphanumeric);
@@ -231,7 +237,7 @@ mod tests {
 
     #[test]
     fn the_password_of_a_commented_out_entry_does_not_count_for_the_host_above() {
-        for comment in ["# machine b", "# machine b (old)"] {
+        for comment in ["# machine b", "# machine b (old)", "# machine b retired"] {
             let file = format!("machine a login u password p\n{comment}\nlogin v password w");
             assert_eq!(find_pair(&file, "a", None), pair("u", "p"), "{file}");
         }
