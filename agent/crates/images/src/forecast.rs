@@ -418,7 +418,9 @@ impl OutagePull<'_> {
             policy: self.route.policy,
             grant_ttl: self.facts.grant_ttl(),
             credentials: grantees.into_iter().map(credentials_of).collect(),
-            // A pull needs the blobs too, which a grant for manifests does not cover.
+            // A pull reads blobs too, so a grant that allows only the reading of manifests is not
+            // enough. The client needs a grant for the repository, or a lasting grant for the
+            // image.
             needs: RequiredGrant::Repository,
             // A lasting grant for either of these counts, because one for an index includes its
             // platforms.
