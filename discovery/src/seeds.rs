@@ -27,8 +27,8 @@ const REFRESH_TIMEOUT: Duration = Duration::from_millis(1500);
 /// The results of the configured sources so far.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct SourceResults {
-    /// The addresses that the configured sources have returned. The agent also tries addresses that
-    /// it saved before its last restart, but those do not count here.
+    /// The addresses that the configured sources have returned, except this agent's own. The agent
+    /// also tries addresses that it saved before its last restart, but those do not count here.
     pub(crate) found: BTreeSet<SocketAddr>,
     /// The sources that have no result yet, or currently yield no address, not even this node's.
     /// The saved addresses and a fixed list that is configured as empty never count, because they
@@ -71,9 +71,9 @@ impl Seeds {
         self.addresses.borrow().clone()
     }
 
-    /// Returns the addresses that the sources have named: first those that lead to this agent
-    /// itself, and then [`Self::addresses`]. The former are included only if the agent listens on
-    /// an unspecified address, such as `0.0.0.0`.
+    /// Returns all known addresses: first those of the sources' results that lead to this agent
+    /// itself, and then [`Self::addresses`], which has the saved ones too. The former are included
+    /// only if the agent listens on an unspecified address, such as `0.0.0.0`.
     #[must_use]
     pub fn named(&self) -> Vec<SocketAddr> {
         let own_addresses = self
@@ -87,9 +87,9 @@ impl Seeds {
             .collect()
     }
 
-    /// The number of addresses that the configured sources have returned. Unlike
-    /// [`Self::addresses`], it leaves out those that the agent has only saved from before its last
-    /// restart.
+    /// The number of addresses that the configured sources have returned, except this agent's own.
+    /// Unlike [`Self::addresses`], it leaves out those that the agent has only saved from before
+    /// its last restart.
     #[must_use]
     pub fn found(&self) -> usize {
         match &self.results {
@@ -107,8 +107,9 @@ impl Seeds {
         }
     }
 
-    /// Describes the sources whose result is empty or has not arrived yet, except the saved
-    /// addresses and a fixed list that is configured as empty.
+    /// Describes the sources that name no address: those that have not responded yet, and those
+    /// that have responded with an empty list. It leaves out the saved addresses and a fixed list
+    /// that is configured as empty.
     #[must_use]
     pub fn silent(&self) -> Vec<String> {
         let Some(results) = &self.results else {

@@ -9,7 +9,7 @@
 //! | a pull's sessions, pieces and runs | its `PullIo`, which the node's loop owns |
 //! | hashing, disk work and write-back | the store's `StoreContext::jobs` |
 //! | uploads, the repair of corrupt pieces, images, the admin server | `AgentTasks::peer_tasks` |
-//! | gossip and the node's loop, which end last | `RunningAgent` |
+//! | gossip and the node's loop | `RunningAgent` |
 //!
 //! The agent's locks guard only brief accesses to shared state, and are not held across an `await`.
 //! The exceptions are tokio's own locks, which serialise work such as starting a pull.
@@ -452,8 +452,8 @@ impl RunningAgent {
         tracing::info!("the replaced agent has ended");
     }
 
-    /// Returns a future that completes when a stop would interrupt no client, or else early enough
-    /// to stop by `deadline`.
+    /// Returns a future that completes when a stop would interrupt no client, or at the latest
+    /// `DRAIN_MIN` before `deadline`. That is the time at which the wait for clients ends.
     ///
     /// It first waits for the running image pulls and pushes (*jobs*), and then for a moment
     /// without any transfer. If systemd owns all client listeners (socket activation), the first
@@ -471,8 +471,8 @@ impl RunningAgent {
         // The future of an earlier call may have been dropped while it had the listeners paused.
         transfers.resume_accepting();
         let drained = async move {
-            // The last `DRAIN_MIN` before the deadline is reserved for `stop_by`, which leaves the
-            // cluster in that time.
+            // The last `DRAIN_MIN` before the deadline is reserved for `drain_until_then_stop`,
+            // which leaves the cluster in that time.
             if Instant::now() + DRAIN_MIN >= deadline {
                 return;
             }
@@ -490,7 +490,7 @@ impl RunningAgent {
             gossip.abort().await;
             transport.close().await;
         }
-        self.stop_by(Instant::now() + DRAIN_MIN).await;
+        self.drain_until_then_stop(Instant::now() + DRAIN_MIN).await;
     }
 
     /// Serves until the clients' running image pulls and pushes have ended, for at most the time
@@ -498,12 +498,12 @@ impl RunningAgent {
     pub async fn stop(self) {
         let deadline = Instant::now() + self.setup.config.drain_timeout;
         self.wait_for_drain(deadline).await;
-        self.stop_by(deadline).await;
+        self.drain_until_then_stop(deadline).await;
     }
 
     /// Waits for the clients' remaining transfers until `deadline`, leaves the cluster, and closes
     /// everything. Unlike `wait_for_drain`, it does not wait for whole image pulls.
-    pub(super) async fn stop_by(self, deadline: Instant) {
+    pub(super) async fn drain_until_then_stop(self, deadline: Instant) {
         let Self {
             inheritance,
             proxy,

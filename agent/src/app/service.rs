@@ -102,7 +102,7 @@ impl Service {
             tokio::select! {
                 Some(deadline) = OptionFuture::from(drained) => {
                     drop(self.hot_restart_socket);
-                    self.agent.stop_by(deadline).await;
+                    self.agent.drain_until_then_stop(deadline).await;
                     return Ok(());
                 }
                 _ = self.signals.terminate.recv() => self.begin_stop("told to stop"),

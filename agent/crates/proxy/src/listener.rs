@@ -313,8 +313,9 @@ impl Proxy {
                 is_pass_through_mode: matches!(kind, ListenerKind::PassThrough),
                 mirror_port_registry: match kind {
                     ListenerKind::Mirror(registry) => {
-                        // This is the same registry, with the scheme under which containerd's pulls
-                        // store its facts.
+                        // Facts are stored by scheme and host. This call gives `registry` the
+                        // scheme with which containerd names it, so that this port's clients share
+                        // their facts with containerd's pulls.
                         self.pipeline.identifier.registry_of_mirror_port(registry)
                     }
                     _ => None,

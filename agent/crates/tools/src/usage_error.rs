@@ -5,7 +5,7 @@ use clap::error::{ContextKind, ContextValue, ErrorKind};
 use darter_common::url::{REDACTED, redact_password, redact_urls_in};
 
 /// Returns `error` without the value of `--header` or `--header-env`, and without the secrets in
-/// any other argument that it quotes.
+/// any URL or image name that it quotes.
 #[must_use]
 pub fn without_secrets(mut error: clap::Error) -> clap::Error {
     let is_about_header = error
