@@ -247,7 +247,7 @@ impl Tracker for MemoryTracker {
         caller_pieces.extend(request.pieces.iter().flat_map(|run| run.iter()));
         let caller_pieces = caller_pieces.clone();
         task.leases.retain(|lease, (_, piece)| {
-            let is_released = request.release && Some(*lease) == request.lease;
+            let is_released = request.release && is_lease_holder && Some(*lease) == request.lease;
             !caller_pieces.contains(piece) && !is_released
         });
         let lease = match request.lease {

@@ -270,7 +270,8 @@ impl HeldEntry {
         outcome
     }
 
-    /// Returns whether the entry names a model by a branch or tag, which may have moved.
+    /// Returns whether the entry names a model by anything but the recorded commit, such as a
+    /// branch or tag, which may have moved.
     fn follows_branch(&self) -> bool {
         let Ok(HoldSource::Model(model)) = self.entry.parsed_source() else {
             return false;
@@ -293,7 +294,7 @@ impl HeldEntry {
             let old_revisions_text = self.context.status.space_used_by_folders().describe_old();
             let advice = self
                 .state
-                .space_saving_advice
+                .weight_format_advice
                 .as_ref()
                 .map(|advice| format!("Also, {advice}"));
             let sentences = [Some(format!("{error}.")), old_revisions_text, advice];
@@ -447,11 +448,11 @@ impl HeldEntry {
         let advice = model.weight_format_advice(&revision);
         if let Some(advice) = advice
             .as_ref()
-            .filter(|_| advice != self.state.space_saving_advice)
+            .filter(|_| advice != self.state.weight_format_advice)
         {
             tracing::warn!(entry = self.entry.name, "{advice}");
         }
-        self.update_state(|state| state.space_saving_advice = advice);
+        self.update_state(|state| state.weight_format_advice = advice);
         let fetch = ModelFetch {
             context,
             entry_name: &self.entry.name,

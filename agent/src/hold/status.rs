@@ -71,8 +71,9 @@ pub(super) struct EntryState {
     pub(super) commit_or_digest: Option<String>,
     /// The reason of the last failure, until an attempt succeeds.
     pub(super) problem: Option<String>,
-    /// A message for the operator on how the entry could take less disk space.
-    pub(super) space_saving_advice: Option<String>,
+    /// A message for the operator on the formats of a model's weights, such as a copy that the
+    /// entry could leave out.
+    pub(super) weight_format_advice: Option<String>,
     /// The end of the latest pause that the upstream has asked for. No query starts an attempt
     /// before that time.
     pub(super) rate_limited_until: Option<Instant>,
@@ -169,7 +170,7 @@ impl EntryState {
                     "its source is down or rate-limited, and may have a newer revision".to_owned()
                 };
                 let problem = problem.or_else(|| self.got_stale_response.then(outage_note));
-                let problem = problem.or_else(|| self.space_saving_advice.as_ref().map(truncated));
+                let problem = problem.or_else(|| self.weight_format_advice.as_ref().map(truncated));
                 HoldState::Ready { commit, problem }
             }
             Some(problem) if received_bytes == 0 => HoldState::Failed(problem),

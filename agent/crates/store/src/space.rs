@@ -298,8 +298,9 @@ impl Store {
         let closing_bytes = self.context.deleted_open_file_space.bytes();
         let (limits, free_bytes) = self.limits_and_free_bytes();
         let needed_bytes = bytes.saturating_add(provisional_bytes);
-        // `closing_bytes` count as free only if `needed_bytes` and `cache.min_free` fit into the
-        // space that is free already.
+        // `closing_bytes` are not free yet, so they make no room for `needed_bytes` or
+        // `cache.min_free`. They count only towards the room that is left for the client's own copy
+        // of the blob.
         let expected_free_bytes =
             evict::expected_free_bytes(needed_bytes, &limits, free_bytes, closing_bytes);
         // If the bytes fit even with this upper bound on the cache's size, no scan of the blobs is

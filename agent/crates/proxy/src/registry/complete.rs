@@ -53,8 +53,9 @@ pub(super) fn spawn_missing_blob_downloads(
         Some((item, whole_blob))
     };
     let items_and_requests: Vec<_> = manifest.blobs.iter().filter_map(item_and_request).collect();
-    // Only the node that claims this job fetches the blobs. `ClusterJob` records the claim as the
-    // result of a made-up tag, `(complete) DIGEST`, at that tag's homes.
+    // Only the node that claims this job fetches the blobs. A tag's homes remember which digest it
+    // resolves to. `ClusterJob` uses that as a lock: it claims the job by storing a resolution for
+    // the made-up tag `(complete) DIGEST`.
     let tag_homes = request.state.tags.homes.clone();
     let blob_service = request.services.blobs.clone();
     let authorizer = request.services.authorizer.clone();
