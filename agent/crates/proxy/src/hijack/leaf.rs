@@ -13,7 +13,7 @@ use x509_parser::prelude::{FromDer, X509Certificate};
 
 use crate::tls::{CertificatePair, ServerIdentity, TlsError};
 
-/// Lifetime of a leaf. It limits the damage from a stolen one.
+/// Lifetime of a leaf. Once the agent has a new key, it limits the damage from a stolen old one.
 const LIFETIME: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// How far a leaf is backdated, for clients (containers, virtual machines) whose clocks are behind.
@@ -121,21 +121,7 @@ impl LeafIssuer {
     }
 
     fn mint(&self, host: &str, now: SystemTime) -> Result<ServerIdentity, LeafError> {
-        // The host becomes the subject alternative name, as an IP address or else as a DNS name.
-        let mut params = CertificateParams::new([host.to_owned()]).map_err(LeafError::Mint)?;
-        // Clients use only the alternative name. The common name is omitted, because GnuTLS treats
-        // it as a host name, for which the CA's name constraints might not allow a certificate.
-        params.distinguished_name = DistinguishedName::new();
-        params
-            .distinguished_name
-            .push(DnType::OrganizationName, "darter");
-        params.not_before = (now - BACKDATE).into();
-        params.not_after = (now + LIFETIME).into();
-        params.is_ca = IsCa::ExplicitNoCa;
-        params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
-        params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
-        params.use_authority_key_identifier_extension = true;
-        let leaf = params
+        let leaf = leaf_params(host, now)?
             .signed_by(&self.leaf_key, &self.issuer)
             .map_err(LeafError::Mint)?;
         let mut chain = vec![leaf.der().clone()];
@@ -143,6 +129,28 @@ impl LeafIssuer {
         let key = PrivatePkcs8KeyDer::from(self.leaf_key.serialize_der()).into();
         ServerIdentity::for_tunnel(CertificatePair { chain, key }).map_err(LeafError::Unusable)
     }
+}
+
+/// Returns the contents of a new leaf for `host`.
+fn leaf_params(host: &str, now: SystemTime) -> Result<CertificateParams, LeafError> {
+    // The host becomes the subject alternative name, as an IP address or else as a DNS name.
+    let mut params = CertificateParams::new([host.to_owned()]).map_err(LeafError::Mint)?;
+    // Clients use only the alternative name. The common name is omitted, because GnuTLS treats
+    // it as a host name, for which the CA's name constraints might not allow a certificate.
+    params.distinguished_name = DistinguishedName::new();
+    params
+        .distinguished_name
+        .push(DnType::OrganizationName, "darter");
+    params.not_before = (now - BACKDATE).into();
+    params.not_after = (now + LIFETIME).into();
+    params.is_ca = IsCa::ExplicitNoCa;
+    params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
+    params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
+    params.use_authority_key_identifier_extension = true;
+    // RFC 5280 requires a unique serial number. By default, rcgen derives it from the key,
+    // which all leaves share.
+    params.serial_number = Some(rand::random::<[u8; 16]>().to_vec().into());
+    Ok(params)
 }
 
 #[cfg(test)]
@@ -183,6 +191,18 @@ mod tests {
                     .unwrap()
             )
         );
+    }
+
+    #[test]
+    fn each_leaf_has_a_serial_number_of_its_own() {
+        let now = SystemTime::now();
+        let serial = || {
+            leaf_params("a.example", now)
+                .unwrap()
+                .serial_number
+                .unwrap()
+        };
+        assert_ne!(serial(), serial());
     }
 
     #[test]
