@@ -35,8 +35,8 @@
 //! The downloader never sees bytes. The caller tells it about a piece after verifying and storing
 //! it.
 //!
-//! A *turn* is a peer's permission to request one *batch* of consecutive pieces now. A *sign of
-//! life* is any packet from a member.
+//! A peer that gives this node a *turn* lets it request one *batch* of consecutive pieces now. A
+//! *sign of life* is any packet from a member.
 //!
 //! A *call* is a request to the home. `Register` joins the task, `PullPiece` asks for a lease or
 //! for the holders of pieces, and `ReportPiece` lists the pieces that have arrived.

@@ -36,8 +36,8 @@ pub(crate) struct PullSummary {
     /// The time from the start of the first layer or file to the end of the last.
     #[serde(rename = "ms")]
     pub(crate) duration_ms: u64,
-    /// The bytes that were downloaded, but at most the task's length, because a piece may arrive
-    /// twice.
+    /// The bytes that were downloaded. Each layer or file counts with at most its length, because a
+    /// piece may arrive twice.
     pub(crate) bytes: u64,
     /// The bytes from peers.
     pub(crate) from_peers: u64,

@@ -90,7 +90,8 @@ fn bucket(identity: &SwimIdentity, bucket_count: usize) -> usize {
 
 /// An identity's contribution to a sum. It includes the epoch, because a member keeps its id when
 /// it rejoins. The mixing function is SplitMix64, which is not cryptographic. That suffices,
-/// because a member that crafts a collision only keeps comparisons from spreading its own identity.
+/// because a member that crafts a collision only keeps comparisons from spreading the colliding
+/// identities.
 fn fingerprint(identity: &SwimIdentity) -> u32 {
     let id = identity.node.as_bytes();
     let id_half =

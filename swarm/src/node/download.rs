@@ -2,9 +2,9 @@
 //!
 //! A *session* is the stream on which two neighbours tell each other which pieces they have. Each
 //! side begins it with an `Offer` that lists its pieces. To *offer a session* is to send the first
-//! of the two. A *turn* is a neighbour's permission to request one *batch* of consecutive pieces
-//! now. A batch occupies a *download slot* while it is transferred. The slots limit the bytes in
-//! flight from peers, for all pulls together.
+//! of the two. A neighbour that gives this node a *turn* lets it request one *batch* of consecutive
+//! pieces now. A batch occupies a *download slot* while it is transferred. The slots limit the
+//! bytes in flight from peers, for all pulls together.
 //!
 //! A `NodeView` lets the node look up the cluster's members and the blobs in its cache.
 

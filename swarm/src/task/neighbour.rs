@@ -1,9 +1,9 @@
 //! A downloader's state for one peer.
 //!
 //! A *session* is the stream on which the peer *offers* pieces, which means that it says that it
-//! has them. A *turn* is the peer's permission to request one batch of pieces now. A *sign of life*
-//! is any packet from the peer. The peer is *silent* while a request is pending and no sign of life
-//! arrives.
+//! has them. When the peer gives this node a *turn*, this node may request one batch of pieces now.
+//! A *sign of life* is any packet from the peer. The peer is *silent* while a request is pending
+//! and no sign of life arrives.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};

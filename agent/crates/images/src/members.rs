@@ -127,9 +127,9 @@ pub(crate) async fn request_image(
     client.send(member, request).await?.receive().await.ok()?
 }
 
-/// Returns a member's images. For a member of an earlier release, it falls back to `ListPlatforms`,
-/// whose reply lacks the `details` of an [`ImageCopy`], and then to `List`, whose reply also lacks
-/// the `platforms`.
+/// Returns a member's images. If the request fails, as with a member of an earlier release, it
+/// falls back to `ListPlatforms`, whose reply lacks the `details` of an [`ImageCopy`], and then to
+/// `List`, whose reply also lacks the `platforms`.
 pub(crate) async fn request_image_list(
     client: &MemberClient,
     member: Member,

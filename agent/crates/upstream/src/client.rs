@@ -56,7 +56,7 @@ const UPLOAD_RESPONSE_TIMEOUT: Duration = Duration::from_secs(600);
 const GRANT_TIMES_MAX: usize = 4096;
 
 /// The function that is called when a registry refuses a request even after a token refresh (see
-/// [`Upstream::set_refused_refresh_listener`]).
+/// [`Upstream::set_refusal_after_refresh_listener`]).
 type RefusalListener =
     dyn Fn(UpstreamRequest, Response<Bytes>) -> BoxFuture<'static, ()> + Send + Sync;
 
@@ -127,7 +127,7 @@ pub struct Upstream {
     pub(crate) redirects: RedirectCache,
     pub(crate) credentials_files: Vec<CredentialsFile>,
     pub(crate) accounts: Accounts,
-    pub(crate) refused_refresh_listener: OnceLock<Box<RefusalListener>>,
+    pub(crate) refusal_after_refresh_listener: OnceLock<Box<RefusalListener>>,
     /// When an upstream last granted a request, by sending the content or a redirect to it. The key
     /// is [`UpstreamRequest::url_and_credentials_hash`]. The crate `proxy` adds the times that
     /// other members have reported.
@@ -211,7 +211,7 @@ impl Upstream {
             redirects: RedirectCache::new(),
             credentials_files: Vec::new(),
             accounts: Accounts::new(),
-            refused_refresh_listener: OnceLock::new(),
+            refusal_after_refresh_listener: OnceLock::new(),
             last_granted_at: LruTable::default(),
             metrics,
         }
@@ -323,7 +323,7 @@ impl Upstream {
         request: Outgoing<'_>,
         body: Bytes,
     ) -> Result<Response<Incoming>, UpstreamError> {
-        if request.purpose == Purpose::ContentOrAccessCheck && *request.method == Method::GET {
+        if request.purpose == Purpose::DownloadOrAccessCheck && *request.method == Method::GET {
             self.metrics.registry_requests.inc();
         }
         let send = || self.exchange(request, UpstreamRequestBody::new(Full::new(body.clone())));

@@ -82,7 +82,7 @@ pub(super) enum Purpose {
     Upload,
     /// The agent's own request for content: for the pieces of a blob, or to check a client's
     /// access.
-    ContentOrAccessCheck,
+    DownloadOrAccessCheck,
 }
 
 impl Purpose {
@@ -166,7 +166,7 @@ impl ClientPool {
             key.purpose,
             Purpose::ReadWithFailover | Purpose::TokenOrProbe
         ) {
-            key.purpose = Purpose::ContentOrAccessCheck;
+            key.purpose = Purpose::DownloadOrAccessCheck;
         }
         let build = || {
             Client::builder(PoolExecutor(Arc::downgrade(&self.connections)))
@@ -237,7 +237,7 @@ impl tower_service::Service<Uri> for Connector {
                 Purpose::Upload => None,
                 Purpose::ReadWithFailover
                 | Purpose::TokenOrProbe
-                | Purpose::ContentOrAccessCheck => Some(SHORT_ACK_TIMEOUT),
+                | Purpose::DownloadOrAccessCheck => Some(SHORT_ACK_TIMEOUT),
             };
             let may_present_certificate = key.certificate.is_some();
             let stream = egress

@@ -9,7 +9,7 @@
 //! its redirects must lead. Two files behind redirects may have the same `ETag` or `Last-Modified`,
 //! so those headers alone do not show that a response has the right file.
 //!
-//! A request's `Purpose` decides the timeouts of its connection. `ContentOrAccessCheck` is the
+//! A request's `Purpose` decides the timeouts of its connection. `DownloadOrAccessCheck` is the
 //! purpose of the agent's own requests for content, and `ReadWithoutFailover` that of the
 //! forwarded reads that get no stale response in an outage. A *read* is a GET or a HEAD. An *access
 //! check* asks the upstream whether a client may read a blob or a file.
@@ -163,7 +163,7 @@ impl Upstream {
         let allows_plain_http = request.may_redirect_to_plain_http();
         let followed = self
             .follow_redirects(
-                Purpose::ContentOrAccessCheck,
+                Purpose::DownloadOrAccessCheck,
                 allows_plain_http,
                 &Method::GET,
                 first_hop,
@@ -245,7 +245,7 @@ impl Upstream {
         let first_hop = Hop::to_other_host(target);
         let allows_plain_http = request.may_redirect_to_plain_http();
         self.follow_redirects(
-            Purpose::ContentOrAccessCheck,
+            Purpose::DownloadOrAccessCheck,
             allows_plain_http,
             &Method::GET,
             first_hop,
@@ -279,7 +279,7 @@ impl Upstream {
         let first_hop = self.first_hop(&request.sent_url(), &request.auth)?;
         let allows_plain_http = request.may_redirect_to_plain_http();
         self.follow_redirects(
-            Purpose::ContentOrAccessCheck,
+            Purpose::DownloadOrAccessCheck,
             allows_plain_http,
             method,
             first_hop,

@@ -30,14 +30,14 @@ impl Upstream {
     /// Sets the function that is called when a registry refuses a request although the agent has
     /// signed in again for it. The function gets that request, and the status and headers of the
     /// refusal. Only the first listener that is set takes effect.
-    pub fn set_refused_refresh_listener(
+    pub fn set_refusal_after_refresh_listener(
         &self,
         listener: impl Fn(UpstreamRequest, Response<Bytes>) -> BoxFuture<'static, ()>
         + Send
         + Sync
         + 'static,
     ) {
-        self.refused_refresh_listener
+        self.refusal_after_refresh_listener
             .get_or_init(|| Box::new(listener));
     }
 
@@ -114,7 +114,7 @@ impl Upstream {
             _ => return Some(result),
         };
         refresh.is_refused.store(true, Ordering::Relaxed);
-        if let Some(listener) = self.refused_refresh_listener.get() {
+        if let Some(listener) = self.refusal_after_refresh_listener.get() {
             listener(delegated_request, refusal).await;
         }
         Some(result)

@@ -44,7 +44,7 @@ impl Upstream {
         strip_hop_by_hop(&mut headers);
         let outgoing = Outgoing {
             // The purpose decides which kind of connection is used, and so its timeouts.
-            purpose: Purpose::ContentOrAccessCheck,
+            purpose: Purpose::DownloadOrAccessCheck,
             target: &target,
             method: &Method::GET,
             headers: &headers,

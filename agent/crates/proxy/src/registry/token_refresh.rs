@@ -52,7 +52,7 @@ pub(crate) fn revoke_on_refused_refresh(
     let weak_services = Arc::downgrade(services);
     services
         .upstream
-        .set_refused_refresh_listener(move |request, refusal| {
+        .set_refusal_after_refresh_listener(move |request, refusal| {
             let services_and_route = weak_services.upgrade().and_then(|services| {
                 let route_info =
                     route_info_for(&services, &request, refusal.headers(), &outage_policies)?;

@@ -1,8 +1,8 @@
 //! The events that a pull's readers and jobs send to the node's loop.
 //!
 //! A *reader* is a response that streams the blob to a client. A *job* is a tokio task that does IO
-//! for the pull. A *turn* is a peer's permission to download now, and a *batch* is consecutive
-//! pieces that a peer sends on one turn.
+//! for the pull. A peer that gives this node a *turn* lets it download now, and a *batch* is
+//! consecutive pieces that a peer sends on one turn.
 
 use darter_store::StoreError;
 use darter_swarm::node::{PeerRefusal, RequestNumber};
