@@ -101,7 +101,7 @@ impl ErrorClass {
 
 /// The circumstances of a pull that the downloader does not know itself. Its caller supplies them.
 #[derive(Clone, Copy, Debug)]
-pub struct PullConditions {
+pub struct ClientAndNeighbourStatus {
     /// Whether a client has received bytes.
     pub has_client_received_bytes: bool,
     /// Whether a session with a neighbour is open, or the home has named an exporter in another
@@ -111,7 +111,7 @@ pub struct PullConditions {
 
 /// The state that decides whether a pull gives up.
 pub(crate) struct PullState<'a> {
-    pub(crate) conditions: PullConditions,
+    pub(crate) conditions: ClientAndNeighbourStatus,
     pub(crate) stored_piece_count: u32,
     /// Whether the pull has a reason of its own not to fetch: it has all pieces that are wanted at
     /// present, it has recently waited for a peer or a download slot that another pull of this node
@@ -365,7 +365,7 @@ mod tests {
         let start = Instant::now();
         let mut policy = RetryPolicy::new(0, start);
         let pull = PullState {
-            conditions: PullConditions {
+            conditions: ClientAndNeighbourStatus {
                 has_client_received_bytes: stored_piece_count > 0,
                 has_neighbours_or_exporters: is_offered,
             },
@@ -438,7 +438,7 @@ mod tests {
         (0..FAILURES_MAX).for_each(|_| policy.record_failure(error_class, SAME_CREDENTIALS, start));
         let mut gives_up = |is_home_awaited, after| {
             let pull = PullState {
-                conditions: PullConditions {
+                conditions: ClientAndNeighbourStatus {
                     has_client_received_bytes: false,
                     has_neighbours_or_exporters: false,
                 },
@@ -472,7 +472,7 @@ mod tests {
                     policy.record_failure(ErrorClass::Down, SAME_CREDENTIALS, now);
                 }
                 let pull = PullState {
-                    conditions: PullConditions {
+                    conditions: ClientAndNeighbourStatus {
                         has_client_received_bytes: true,
                         has_neighbours_or_exporters: false,
                     },

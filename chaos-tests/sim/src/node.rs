@@ -7,7 +7,7 @@ use std::rc::Rc;
 use darter_swarm::batch;
 use darter_swarm::node::{Node as Core, NodeView, PullEnding, SearchProgress};
 use darter_swarm::node::{NodeMessage, NodeOutput, SessionAnswer};
-use darter_swarm::retry::PullConditions;
+use darter_swarm::retry::ClientAndNeighbourStatus;
 use darter_swarm::task::{Action, Downloader};
 use darter_swarm::wire::{Call, Holder, Reply};
 use darter_tracker::{ErrorKind, NodeId, PieceIndex, PieceRange, TaskId};
@@ -78,7 +78,7 @@ impl SimWorld {
             let Some(pull) = core.pull_of(&layer.id) else {
                 continue;
             };
-            let stakes = PullConditions {
+            let stakes = ClientAndNeighbourStatus {
                 has_client_received_bytes: pull.downloader.stored_pieces().contains(PieceIndex(0)),
                 has_neighbours_or_exporters: pull.downloader.neighbours().next().is_some(),
             };

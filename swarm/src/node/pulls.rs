@@ -16,7 +16,7 @@ use super::view::NodeView;
 use crate::home::Home;
 use crate::liveness::PacketCounts;
 use crate::pull::Pull;
-use crate::retry::{GiveUpReason, PullConditions};
+use crate::retry::{ClientAndNeighbourStatus, GiveUpReason};
 use crate::task::{Action, Downloader, UpstreamFallbackReason};
 use crate::upload::UnsharedPieces;
 use crate::wire::Call;
@@ -199,7 +199,7 @@ impl Node {
     pub fn poll_give_up(
         &mut self,
         task: &TaskId,
-        conditions: PullConditions,
+        conditions: ClientAndNeighbourStatus,
         now: Instant,
     ) -> Option<GiveUpReason> {
         let index = self.pull_index(task)?;

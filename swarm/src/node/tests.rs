@@ -17,7 +17,7 @@ use darter_tracker::{
 use super::pulls::RANKINGS_MAX;
 use super::upload::{LINGERING_MAX, UNUSED_TURNS_MAX};
 use super::*;
-use crate::retry::{ErrorClass, PullConditions};
+use crate::retry::{ClientAndNeighbourStatus, ErrorClass};
 use crate::task::{Action, ReaderId, UpstreamFallbackReason};
 use crate::upload::TURNS_AHEAD;
 use crate::wire::{Call, Offer, Reply};
@@ -414,7 +414,7 @@ fn a_peer_is_not_blamed_while_it_serves_another_pull() {
         bench.node.with_downloader(&task(2), now, |task| {
             task.handle_reader_waiting(ReaderId(1), PieceIndex(0), now);
         });
-        let facts = PullConditions {
+        let facts = ClientAndNeighbourStatus {
             has_client_received_bytes: false,
             has_neighbours_or_exporters: true,
         };

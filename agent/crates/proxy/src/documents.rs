@@ -90,7 +90,7 @@ pub(crate) fn headers(saved: &SavedResponse) -> HeaderMap {
 /// Returns the same response, and saves its body once that has streamed completely. `record` then
 /// gets the `SavedResponse` and the decompressed body. If the body is too long, does not fit into
 /// the `BufferBudget`, or cannot be decompressed, nothing is saved. `record` then gets an `Err`
-/// with the body's first bytes, from which the caller may still learn something.
+/// with at most the body's first bytes, from which the caller may still learn something.
 pub(crate) fn save_while_streaming(
     services: &Services,
     repository: &Repository,

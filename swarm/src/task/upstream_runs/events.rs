@@ -5,7 +5,7 @@ use std::time::Instant;
 
 use darter_tracker::{PieceIndex, PieceRange};
 
-use crate::retry::{ErrorClass, GiveUpReason, PullConditions, PullState};
+use crate::retry::{ClientAndNeighbourStatus, ErrorClass, GiveUpReason, PullState};
 use crate::task::Downloader;
 use crate::task::action::RunId;
 use crate::task::trial_state::TrialState;
@@ -100,10 +100,12 @@ impl Downloader {
             .mark_failing_if_long_pause(pause, now);
     }
 
-    /// Decides whether the pull gives up without its blob. Call this regularly.
+    /// Decides whether the pull gives up without its blob. Call this regularly. `conditions` has
+    /// what only the caller knows: whether a client has received bytes, and whether the pull has
+    /// neighbours.
     pub(crate) fn poll_give_up(
         &mut self,
-        conditions: PullConditions,
+        conditions: ClientAndNeighbourStatus,
         now: Instant,
     ) -> Option<GiveUpReason> {
         // The retry policy is copied, because `is_wanted_piece_offered` below borrows all of

@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use darter_store::{BlobProgress, BlobStatus};
 use darter_swarm::node::Node;
-use darter_swarm::retry::{GiveUpReason, PullConditions};
+use darter_swarm::retry::{ClientAndNeighbourStatus, GiveUpReason};
 
 use super::PullIo;
 use crate::pull::error::PullError;
@@ -63,7 +63,7 @@ impl PullIo {
         let pull = node.pull_of(&self.id().task);
         // An exporter in another zone can deliver pieces although it has no session with this node.
         let has_exporters = pull.is_some_and(|pull| pull.downloader.has_exporters());
-        let conditions = PullConditions {
+        let conditions = ClientAndNeighbourStatus {
             has_client_received_bytes: self
                 .pull_handle()
                 .has_client_received_bytes
