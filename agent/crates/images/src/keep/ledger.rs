@@ -116,8 +116,9 @@ impl KeepLedger {
             .collect()
     }
 
-    /// Returns all kept manifests and blobs with their lengths in bytes. Each is under the task
-    /// that its digest alone names, and never under a task that belongs to one repository.
+    /// Returns all kept manifests and blobs with their lengths in bytes. Each has the task ID that
+    /// is derived from its digest alone. A blob of an untrusted registry can also have a task ID
+    /// that includes its repository, which is never used here.
     pub(super) fn blobs(&self) -> BTreeMap<TaskId, u64> {
         self.orders_except_releases()
             .flat_map(|order| &order.image.contents)

@@ -1,11 +1,11 @@
 //! Lets one access check of a file at its upstream cover the short ranges that the same client
 //! reads right after it.
 //!
-//! Requests count as one client's if they have the same URL and headers, apart from the range. A
-//! request is always checked if it has no range, an open-ended one, ranges of over 1 MiB in all, or
-//! `no-cache`. Such a request also discards the cached check for its URL and credentials. Other
-//! modules discard a check with `forget`, for example after a bypass, whose response may have had a
-//! newer version of the file.
+//! Requests count as one client's if they have the same URL and headers, apart from the range,
+//! `Cache-Control` and `Pragma`. A request is always checked if it has no range, an open-ended one,
+//! ranges of over 1 MiB in all, or `no-cache`. Such a request also discards the cached check for
+//! its URL and credentials. Other modules discard a check with `forget`, for example after a
+//! bypass, whose response may have had a newer version of the file.
 
 use std::num::NonZeroUsize;
 use std::sync::{Arc, Mutex};
@@ -63,8 +63,8 @@ impl Default for FileChecks {
 
 impl FileChecks {
     /// Returns a grant that covers the request, or else the result of `ask`, which checks with the
-    /// upstream. A check covers only requests with the same `must_check_by_get`, so that a check by
-    /// HEAD never replaces one that must be a GET.
+    /// upstream. A check covers only requests with the same `must_check_by_get`, so that a request
+    /// that must be checked by GET never reuses the grant of a HEAD.
     pub(crate) async fn reuse_grant_or_check(
         &self,
         request: &UpstreamRequest,
