@@ -151,7 +151,7 @@ async fn a_rule_for_plain_http_applies_at_the_mirror_port_of_a_plain_registry() 
                 .is_success()
         );
     }
-    assert_eq!(stage.sent(layer).body_bytes, 2 * MIB);
+    assert_eq!(stage.sent(layer).body_bytes, 2 * layer.length());
 }
 
 /// With only a `direct` rule, unmatched requests bypass the swarm too.

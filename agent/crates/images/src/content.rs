@@ -359,7 +359,7 @@ pub(crate) mod tests {
     use super::*;
 
     /// Returns an empty `NodeBlobs` that uses `folder` as the runtime's blob directory.
-    pub(crate) fn content(folder: &Path) -> NodeBlobs {
+    pub(crate) fn empty_node_blobs(folder: &Path) -> NodeBlobs {
         std::fs::create_dir(folder.join("sha256")).unwrap();
         let settings = StoreSettings {
             dir: folder.join("cache"),
@@ -435,7 +435,7 @@ pub(crate) mod tests {
     #[tokio::test]
     async fn an_image_lists_only_complete_platforms_in_its_repository() {
         let folder = tempfile::tempdir().unwrap();
-        let node_blobs = content(folder.path());
+        let node_blobs = empty_node_blobs(folder.path());
         let runtime_path = |digest: Digest| folder.path().join("sha256").join(digest.hex());
         let put = |value: Value, manifest_type| store(folder.path(), &value, manifest_type);
         let layers = ["amd64", "arm64"].map(|name| put(json!(name), None));

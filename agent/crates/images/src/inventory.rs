@@ -451,7 +451,7 @@ mod tests {
 
     use super::*;
     use crate::content::tests::{
-        content as node_blobs, entry as manifest_entry, image as manifest_with_layer,
+        empty_node_blobs, entry as manifest_entry, image as manifest_with_layer,
         store as store_in_runtime,
     };
 
@@ -466,7 +466,12 @@ mod tests {
         let socket = folder.join("socket");
         let _silent_containerd = tokio::net::UnixListener::bind(&socket).unwrap();
         let facts = Arc::new(FactStore::without_peers_or_disk());
-        let inventory = Inventory::new(node_blobs(folder), facts.clone(), Some(socket), folder);
+        let inventory = Inventory::new(
+            empty_node_blobs(folder),
+            facts.clone(),
+            Some(socket),
+            folder,
+        );
         let name: ImageName = "registry.example/team/app:1".parse().unwrap();
         let manifest =
             manifest_with_layer(store_in_runtime(folder, &json!("layer"), NOT_A_MANIFEST));
@@ -493,7 +498,8 @@ mod tests {
             let folder = folder.path();
             let facts = Arc::new(FactStore::without_peers_or_disk());
             let no_socket = None;
-            let inventory = Inventory::new(node_blobs(folder), facts.clone(), no_socket, folder);
+            let inventory =
+                Inventory::new(empty_node_blobs(folder), facts.clone(), no_socket, folder);
             // No fact says that the repository has this layer, which could be another repository's.
             // It may be found only through a manifest that the registry has served as an image.
             let layer = store_in_runtime(folder, &json!("private"), NOT_A_MANIFEST);

@@ -131,13 +131,15 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::content::tests::{content, entry, image, move_to_cache, move_to_task, store};
+    use crate::content::tests::{
+        empty_node_blobs, entry, image, move_to_cache, move_to_task, store,
+    };
 
     #[tokio::test]
     async fn an_artifact_s_claim_is_erased_only_in_a_file_of_an_earlier_release() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path();
-        let content = content(folder.path());
+        let content = empty_node_blobs(folder.path());
         let open_fact_store = || {
             let grant_ttl = None;
             let no_members = MemberClient::new(None);

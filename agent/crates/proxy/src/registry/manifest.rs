@@ -105,14 +105,16 @@ pub(super) async fn fetch(
     let client_request = request.client_request;
     let repository = &request.repository;
     let requested_at = Instant::now();
-    let needs_bytes = may_cache && client_request.is_whole_and_unconditional();
+    let wants_cacheable_response = may_cache && client_request.is_whole_and_unconditional();
     // The agent cannot read a compressed manifest, and its compressed length is not the manifest's
     // length.
-    if needs_bytes && let Some(codings) = upstream_request.headers.get_mut(ACCEPT_ENCODING) {
+    if wants_cacheable_response
+        && let Some(codings) = upstream_request.headers.get_mut(ACCEPT_ENCODING)
+    {
         *codings = HeaderValue::from_static("identity");
     }
     let forwarder = &request.services.forwarder;
-    let follows_redirects = needs_bytes;
+    let follows_redirects = wants_cacheable_response;
     let upstream_response = forwarder
         .send_without_body(method, &upstream_request, follows_redirects)
         .await?;
