@@ -121,8 +121,9 @@ impl Neighbour {
         self.reconnect_at = Some(now + times::GONE);
     }
 
-    /// Records that a session could not be opened, and backs off for at least `times::GONE`.
-    pub(super) fn mark_connect_failed(&mut self, now: Instant) {
+    /// Records that the peer has no session with this node, and backs off for at least
+    /// `times::GONE`.
+    pub(super) fn close_session_and_back_off(&mut self, now: Instant) {
         self.mark_session_closed(now);
         self.failures += 1;
         self.extend_backoff(now + self.failure_backoff().max(times::GONE));

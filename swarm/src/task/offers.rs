@@ -92,7 +92,7 @@ impl Downloader {
     pub fn handle_unreachable(&mut self, peer: NodeId, now: Instant) {
         self.forget_offers(peer);
         if let Some(neighbour) = self.neighbours.get_mut(&peer) {
-            neighbour.mark_connect_failed(now);
+            neighbour.close_session_and_back_off(now);
         }
         let failed_pieces = Vec::new();
         self.blame(peer, failed_pieces, ErrorKind::Unreachable);
@@ -104,7 +104,7 @@ impl Downloader {
     pub(crate) fn handle_unknown_task(&mut self, peer: NodeId, now: Instant) {
         self.forget_offers(peer);
         if let Some(neighbour) = self.neighbours.get_mut(&peer) {
-            neighbour.mark_connect_failed(now);
+            neighbour.close_session_and_back_off(now);
         }
         let failed_pieces = Vec::new();
         self.blame(peer, failed_pieces, ErrorKind::NotFound);

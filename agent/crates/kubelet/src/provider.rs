@@ -24,8 +24,9 @@ use tracing::{info, warn};
 use crate::keyring::Keyring;
 use crate::plugin::{CacheScope, Plugin, PluginError, PluginResponse};
 
-/// A password or a response is *recent* up to this age, and is assumed not to have expired yet.
-/// After a failed run, the next run for the same registry is also delayed by this time.
+/// A password or a response is *recent* up to this age. If a registry refuses a recent password,
+/// its age is assumed not to be the cause, so the program is not run again. After a failed run, the
+/// next run for the same registry is also delayed by this time.
 pub(crate) const RECENT_AGE_MAX: Duration = Duration::from_secs(5);
 
 /// The number of entries in each of a provider's tables. A full table evicts its least recently
@@ -69,7 +70,7 @@ pub(crate) struct CachedResponse {
     /// refused password may be this response's own, or an earlier one. The response is then reused
     /// while it is recent, even beyond its `cache_duration`, so that a registry that goes on
     /// refusing cannot cause a run per request.
-    follows_refusal: AtomicBool,
+    is_refusal_recorded: AtomicBool,
 }
 
 impl Provider {
@@ -113,7 +114,7 @@ impl Provider {
     /// Records that a registry has refused a password for `repository`.
     pub(crate) fn note_refusal(&self, repository: &str) {
         if let Some(response) = self.state.newest_response(repository) {
-            response.follows_refusal.store(true, Ordering::Relaxed);
+            response.is_refusal_recorded.store(true, Ordering::Relaxed);
         }
     }
 
@@ -177,7 +178,7 @@ impl ProviderState {
             serial: self.response_count.fetch_add(1, Ordering::Relaxed),
             issued_at: Instant::now(),
             cache_duration: response.cache_duration,
-            follows_refusal: AtomicBool::new(false),
+            is_refusal_recorded: AtomicBool::new(false),
         };
         let key = cache_key(response.scope, repository);
         self.responses.insert(key, Arc::new(cached));
@@ -216,7 +217,7 @@ impl CachedResponse {
         let is_unexpired = age < self.cache_duration;
         let Some(refused) = refused else {
             return is_unexpired
-                || (age < RECENT_AGE_MAX && self.follows_refusal.load(Ordering::Relaxed));
+                || (age < RECENT_AGE_MAX && self.is_refusal_recorded.load(Ordering::Relaxed));
         };
         // The first password is the one whose pattern is the most specific.
         let password = self.keyring.lookup(repository).next();

@@ -150,7 +150,8 @@ impl<T: Tracker + 'static> NodeLoop<'_, T> {
         if let Some(pull) = pull {
             // The pull sends its upstream requests with the URL and credentials of one of its
             // clients. `self.node`, which has built the call, does not know that client. So the
-            // pull adds what the home needs, such as the key to which that client's pauses apply.
+            // pull adds what the home needs, such as a hash of that client's URL and user name,
+            // under which the home records the upstream's pauses.
             pull.add_client_to_call(&mut call);
         }
         // The call counts as in progress until this guard is dropped, so that the pull can wait for
