@@ -144,12 +144,8 @@ async fn a_rule_for_plain_http_applies_at_the_mirror_port_of_a_plain_registry() 
     let layer = &stage.image.layers()[0];
     let path = stage.blob_path(&layer.digest());
     for _ in 0..2 {
-        assert!(
-            crate::wire::get(&at_port, &path, &[])
-                .await
-                .status
-                .is_success()
-        );
+        let body = crate::wire::get(&at_port, &path, &[]).await.whole().await;
+        assert_eq!(body.len() as u64, layer.length());
     }
     assert_eq!(stage.sent(layer).body_bytes, 2 * layer.length());
 }
