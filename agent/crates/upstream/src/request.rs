@@ -217,10 +217,11 @@ impl UpstreamRequest {
         }
     }
 
-    /// Returns whether a redirect may lead from HTTPS to HTTP. It may if the request requires no
-    /// particular version of a file. This applies only to downloads of content and to *access
-    /// checks*. Content without a version is verified by its digest. An access check asks the
-    /// upstream whether the client may read a file, and only its response shows the version.
+    /// Returns whether a redirect may lead from HTTPS to HTTP. Only downloads and *access checks*,
+    /// which ask whether the client may read a file, call this. A request that requires a `version`
+    /// may not follow such a redirect. A download without one may, because its digest verifies the
+    /// bytes. An access check may too: it has no version yet, because it learns the version from
+    /// the response.
     pub(super) fn may_redirect_to_plain_http(&self) -> bool {
         self.version.is_none()
     }

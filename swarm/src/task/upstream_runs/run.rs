@@ -44,8 +44,9 @@ pub(super) struct Run {
     /// The time from which `silence_timeout` counts. It is the latest of these events:
     ///
     /// - The run has started, or has received bytes.
-    /// - This node was last seen holding the run back, which is not the upstream's fault. For
-    ///   example, it holds back a regular run without a lease while a home responds.
+    /// - This node was last seen holding the run back by crediting it no pieces, which is not the
+    ///   upstream's fault. For example, a regular run that has no lease gets no credit as long as a
+    ///   home is reachable.
     /// - While the response is `Preparing`, this crate's caller has reported that it still awaits
     ///   the headers.
     pub(super) last_active: Instant,

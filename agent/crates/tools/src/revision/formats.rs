@@ -68,7 +68,7 @@ pub enum FormatAdvice {
     Exclude {
         /// The suggested patterns.
         patterns: Vec<String>,
-        /// The total size of the files that the patterns exclude.
+        /// The total size of the large files that the patterns exclude.
         bytes: u64,
     },
     /// There are several quantisations, of which the user has to choose one.
