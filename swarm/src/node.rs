@@ -48,7 +48,7 @@ use std::time::{Duration, Instant};
 use darter_tracker::{NodeId, TaskId, UpstreamKey};
 
 use self::home_role::HomeRole;
-pub use self::message::{NodeMessage, NodeOutput, PeerRefusal, RequestNumber, SessionAnswer};
+pub use self::message::{NodeMessage, NodeOutput, PeerFaultIfAny, RequestNumber, SessionAnswer};
 use self::open_request::UnansweredRequest;
 use self::pulls::ActivePull;
 pub use self::pulls::{PullEnding, PullStart};

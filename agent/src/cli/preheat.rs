@@ -330,8 +330,8 @@ async fn start(agent: &AdminArgs, request: &PreheatRequest) -> anyhow::Result<St
     }
 }
 
-/// Shows a preheat's progress, and returns its last status. Returns `None` if the preheat was lost
-/// because its agent stopped.
+/// Shows a preheat's progress, and returns its last status. Returns `None` if the preheat was lost:
+/// a poll has failed, probably because its agent stopped.
 async fn show_progress(agent: &AdminArgs, id: &str) -> anyhow::Result<Option<PreheatStatus>> {
     let bar = ProgressBar::new(0);
     let path = format!("/preheats/{id}");

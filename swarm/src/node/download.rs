@@ -13,7 +13,7 @@ use std::time::Instant;
 use darter_tracker::{ErrorKind, NodeId, PieceIndex, PieceRange, TaskId};
 
 use super::Node;
-use super::message::{NodeMessage, NodeOutput, PeerRefusal, RequestNumber, SessionAnswer};
+use super::message::{NodeMessage, NodeOutput, PeerFaultIfAny, RequestNumber, SessionAnswer};
 use super::view::NodeView;
 use crate::batch;
 use crate::upload::TurnTicket;
@@ -175,7 +175,7 @@ impl Node {
         &mut self,
         from: NodeId,
         task: &TaskId,
-        peer_fault: PeerRefusal,
+        peer_fault: PeerFaultIfAny,
         node_view: &dyn NodeView,
         now: Instant,
     ) {
@@ -187,7 +187,8 @@ impl Node {
         });
     }
 
-    /// Whether a batch that starts at `piece` has been requested from `peer` and not cancelled.
+    /// Whether a batch that starts at `piece` has been requested from `peer`, and still holds its
+    /// download slot.
     #[must_use]
     pub fn awaits_batch_starting_at(&self, peer: NodeId, task: &TaskId, piece: PieceIndex) -> bool {
         self.pull_index(task).is_some_and(|pull_index| {
@@ -260,7 +261,7 @@ impl Node {
         from: NodeId,
         task: &TaskId,
         piece: PieceIndex,
-        peer_fault: PeerRefusal,
+        peer_fault: PeerFaultIfAny,
         node_view: &dyn NodeView,
         now: Instant,
     ) {

@@ -5,15 +5,15 @@
 //! - A *ticket* identifies a turn, from the peer's request for it onwards.
 //! - A *slot* is a place among the concurrent uploads.
 //! - A peer's *packet count* is the number of packets received from it.
-//! - A `PeerRefusal` is an optional `ErrorKind`. `Err(None)` refuses a request, and tells the peer
-//!   that this node is not to blame.
+//! - A `PeerFaultIfAny` is an optional `ErrorKind`. `Err(None)` refuses a request, and tells the
+//!   peer that this node is not to blame.
 
 use std::time::{Duration, Instant};
 
 use darter_tracker::{ErrorKind, Geometry, NodeId, PieceIndex, PieceRange, TaskId};
 
 use super::Node;
-use super::message::{NodeMessage, NodeOutput, PeerRefusal};
+use super::message::{NodeMessage, NodeOutput, PeerFaultIfAny};
 use super::view::NodeView;
 use crate::tuning::Tuning;
 use crate::upload::{TurnTicket, UploadStep};
@@ -91,7 +91,7 @@ impl Node {
         peer_piece_count: u32,
         node_view: &dyn NodeView,
         now: Instant,
-    ) -> Result<TurnTicket, PeerRefusal> {
+    ) -> Result<TurnTicket, PeerFaultIfAny> {
         let geometry = match self.pull_of(&task) {
             Some(pull) => pull.downloader.geometry(),
             None => match node_view.stored(&task) {
@@ -166,7 +166,7 @@ impl Node {
         pieces: PieceRange,
         node_view: &dyn NodeView,
         now: Instant,
-    ) -> Result<(), PeerRefusal> {
+    ) -> Result<(), PeerFaultIfAny> {
         let running_pull = self.pull_index(&task).map(|index| &mut self.pulls[index]);
         let stored = node_view.stored(&task);
         let has_piece = |piece| {

@@ -122,10 +122,11 @@ impl BlobCopies<'_> {
                 if !facts.get(&content_subject).is_some_and(has_same_length) {
                     continue;
                 }
-                // A repository's name is recorded as a fact only if its registry is trusted. All
-                // such repositories use the same task for a digest.
-                let recorded_name = trusted_image_repository(facts);
-                if recorded_name.is_some() {
+                // Only a repository of a trusted registry has a fact with the name that clients use
+                // for it, so that fact shows trust. All such repositories use the same task for a
+                // digest.
+                let is_trusted = trusted_image_repository(facts).is_some();
+                if is_trusted {
                     found.push((scope.clone(), content.digest_only_task()));
                     continue;
                 }

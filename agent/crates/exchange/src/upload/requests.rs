@@ -3,7 +3,7 @@
 use std::convert::Infallible;
 use std::time::Duration;
 
-use darter_swarm::node::PeerRefusal;
+use darter_swarm::node::PeerFaultIfAny;
 use darter_swarm::upload::TurnTicket;
 use darter_swarm::wire::{Call, Offer, Reply};
 use darter_tracker::{NodeId, PieceIndex, PieceRange, TaskId};
@@ -32,7 +32,7 @@ pub(crate) enum PeerRequest {
         NodeId,
         TaskId,
         u32,
-        oneshot::Sender<Result<QueuedTurn, PeerRefusal>>,
+        oneshot::Sender<Result<QueuedTurn, PeerFaultIfAny>>,
     ),
     /// This node's limit on upload bandwidth is delaying the message that gives the peer this turn.
     /// That delay must not count against the peer.
@@ -45,7 +45,7 @@ pub(crate) enum PeerRequest {
         TaskId,
         TurnTicket,
         PieceRange,
-        oneshot::Sender<Result<UploadPermit, PeerRefusal>>,
+        oneshot::Sender<Result<UploadPermit, PeerFaultIfAny>>,
     ),
     /// The turn's pieces have been delivered, which took this long.
     Uploaded(TurnTicket, Duration),

@@ -5,7 +5,7 @@
 //! consecutive pieces that a peer sends on one turn.
 
 use darter_store::StoreError;
-use darter_swarm::node::{PeerRefusal, RequestNumber};
+use darter_swarm::node::{PeerFaultIfAny, RequestNumber};
 use darter_swarm::task::RunId;
 use darter_swarm::wire::Offer;
 use darter_tracker::{NodeId, PieceIndex, PieceRange};
@@ -44,9 +44,9 @@ pub(crate) enum PullEvent {
     SessionEnded(NodeId, SessionId, bool),
     /// A peer gives this node a turn.
     Turn(NodeId, Box<OfferedTurn>),
-    /// A request for a turn has failed. Here and in `PeerBatchFailed`, the `PeerRefusal` has the
+    /// A request for a turn has failed. Here and in `PeerBatchFailed`, the `PeerFaultIfAny` has the
     /// kind of error, or is `None` if the peer is not to blame, as when it is busy.
-    TurnRequestFailed(NodeId, PeerRefusal),
+    TurnRequestFailed(NodeId, PeerFaultIfAny),
     /// A batch from this peer has arrived, and is still being written to this node's cache. This
     /// event is repeated meanwhile, so that the peer is not blamed for the delay.
     PeerBatchAwaitsDisk(NodeId),
@@ -59,7 +59,7 @@ pub(crate) enum PullEvent {
     /// `ThrottledPeerBatchStored` has reported.
     ThrottleOver(NodeId, PieceIndex),
     /// The batch that starts at this piece has failed.
-    PeerBatchFailed(NodeId, PieceIndex, PeerRefusal),
+    PeerBatchFailed(NodeId, PieceIndex, PeerFaultIfAny),
     /// Pieces from the upstream have been stored.
     RunPiecesStored(RunId, PieceRange),
     /// Bytes from the upstream have arrived, but have not completed a piece.
