@@ -7,7 +7,8 @@
 //!
 //! Start with `node`, then `pull`. A pull fetches from members through [`peer`] and from upstreams
 //! through the `upstream` crate, and stores the bytes with the `store` crate. `vouchers` checks the
-//! signatures of the pieces that this node receives and sends.
+//! signatures of the pieces that this node receives, and provides the vouchers for the batches that
+//! it sends.
 //!
 //! [`members`] sends requests to other members. Through that module, [`command`] forwards an
 //! operator's commands, [`member_names`] caches the members' names, and [`reports`] collects their

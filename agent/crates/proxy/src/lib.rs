@@ -35,7 +35,7 @@
 //! | `rewrite` | edits the pages of package indexes and the listings of hubs while they stream, so that clients download the listed files through the agent |
 //! | `routes` | finds the routes that an image's pulls would take, for the forecast |
 //! | `runtime_requests` | records which runtime sends requests for which registry |
-//! | `seal` | encrypts credentials that a client sends with its requests, so that only the agent can read them and need not store them |
+//! | `seal` | encrypts credentials so that only an agent can read them. The client gets the encrypted form and sends it with later requests, so the agent need not store them |
 //! | `signed` | recognises the query parameters of signed URLs |
 //!
 //! The crate `darter_upstream` is the HTTP client for upstreams, and `darter_exchange::pull` brings
