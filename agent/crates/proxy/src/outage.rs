@@ -139,7 +139,8 @@ impl<'a> StaleResponse<'a> {
         }
     }
 
-    /// Wraps a complete response that cannot be out of date.
+    /// Wraps a complete response that has no content which the upstream could have changed, such as
+    /// a challenge.
     pub(crate) fn ready(outcome: Outcome) -> Self {
         Self::new(None, async { Some(outcome) })
     }

@@ -185,8 +185,8 @@ pub(super) fn plan(
 }
 
 /// Returns the `text` of `registries.yaml` with the agent as the first endpoint of the registry
-/// `host`, unless the text already lists it. Adds to `plan` the notes about settings that the agent
-/// does not support.
+/// `host`. Returns `text` unchanged if that registry's entry already has the agent among its
+/// endpoints. Adds to `plan` the notes about settings that the agent does not support.
 fn with_agent(
     setup: &RuntimeSetup<'_>,
     path: &Path,

@@ -129,7 +129,8 @@ pub(crate) enum Action {
 pub(crate) enum StaleKind {
     /// Content or a description of it, which may be out of date.
     Content,
-    /// A challenge or a token, which cannot be out of date.
+    /// A challenge, or a substitute token that the agent issues now. Unlike content, these gain
+    /// nothing from asking the upstream again.
     SignIn,
 }
 
@@ -175,7 +176,7 @@ pub(crate) enum FinalError {
     Abandoned(Arc<UpstreamError>),
     /// The route [`RouteId::Own`] has no result: it has not been started, or no attempt on it has
     /// ended.
-    NotAttempted,
+    NoResult,
 }
 
 /// The failover of one request.
@@ -233,8 +234,8 @@ impl Failover {
                 }
             }
             Event::LookedUp(stale_kind) => {
-                // A challenge or a token cannot be out of date, so waiting for the end of a rate
-                // limit would gain nothing.
+                // The agent can answer with a challenge or a substitute token as well now as later,
+                // so waiting for the end of a rate limit would gain nothing.
                 if stale_kind == Some(StaleKind::SignIn) {
                     for route in &mut self.routes {
                         route.end_retries_if_rate_limited(now);
@@ -494,14 +495,14 @@ impl Failover {
 
     fn final_error(&self, upstreams: &impl UpstreamView) -> FinalError {
         let Some(own) = self.routes.iter().find(|route| route.id == RouteId::Own) else {
-            return FinalError::NotAttempted;
+            return FinalError::NoResult;
         };
         if own.has_failed_attempt() {
             return FinalError::LastFailure;
         }
         match own.reason_to_abandon(upstreams) {
             Some(error) => FinalError::Abandoned(error),
-            None => FinalError::NotAttempted,
+            None => FinalError::NoResult,
         }
     }
 

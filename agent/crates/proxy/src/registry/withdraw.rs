@@ -17,8 +17,8 @@
 //! Such a *block* therefore outlasts any successful HEAD, and only a successful GET ends it.
 //!
 //! The agent's requests for a witness or a denied item have none of the client's headers except its
-//! credentials. One client's unusual request therefore cannot make the cluster forget what other
-//! clients need.
+//! credentials. As long as the registry answers the retest, one client's unusual request therefore
+//! cannot make the cluster forget what other clients need.
 
 use std::borrow::Cow;
 use std::time::Duration;
@@ -71,7 +71,7 @@ pub(super) enum Denial {
 #[derive(PartialEq, Eq)]
 enum Retest {
     /// The registry has denied the item again, or the denial was not worth testing.
-    Denied,
+    DenialStands,
     /// The registry has failed or has not responded in time.
     Inconclusive,
     /// The registry serves another manifest than the one that the cluster knows.
@@ -186,10 +186,11 @@ pub(super) async fn forget_denied_grant_or_item(request: &RegistryRequest<'_>, d
     // each of those names.
     let aliases = request.at_each_registry_alias();
     match (retest(request, refused_digest).await, request.tag()) {
-        (result @ (Retest::Denied | Retest::Inconclusive), _) => {
-            // A block is recorded only if the retest was denied too. Forgetting needs less
+        (result @ (Retest::DenialStands | Retest::Inconclusive), _) => {
+            // A block is recorded only if the denial stands. Forgetting needs less
             // evidence, because any client's HEAD restores what was forgotten.
-            let is_blocked = result == Retest::Denied && is_refused_manifest_get(request, &denial);
+            let is_blocked =
+                result == Retest::DenialStands && is_refused_manifest_get(request, &denial);
             let forget_at = |alias| forget_item_or_tag(alias, &denial, refused_digest, is_blocked);
             join_all(aliases.iter().map(forget_at)).await;
         }
@@ -392,7 +393,7 @@ async fn may_read_witness(request: &RegistryRequest<'_>) -> Option<bool> {
 async fn retest(request: &RegistryRequest<'_>, refused_digest: Option<Digest>) -> Retest {
     let known_facts = match (request.tag(), request.item_by_digest()) {
         // Under `when_registry_down: deny`, no outage needs the facts, so the denial is not tested.
-        _ if !request.repository.allows_stale() => return Retest::Denied,
+        _ if !request.repository.allows_stale() => return Retest::DenialStands,
         (Some(tag), _) => request.fetch_tag_facts(tag).await.into(),
         (_, Some(item)) => {
             let grants = request.outage_grants();
@@ -407,7 +408,7 @@ async fn retest(request: &RegistryRequest<'_>, refused_digest: Option<Digest>) -
     // The cluster knows nothing about the item, so believing a misleading denial would remove no
     // fact. A retest is then not worth a request.
     if refused_digest.is_none() && known_facts.iter().all(|fact| fact.value().is_none()) {
-        return Retest::Denied;
+        return Retest::DenialStands;
     }
     let Some(response_head) =
         repeat_with_only_credentials(request, &request.client_request.method).await
@@ -415,7 +416,7 @@ async fn retest(request: &RegistryRequest<'_>, refused_digest: Option<Digest>) -
         return Retest::Inconclusive;
     };
     if matches!(response_head.status.as_u16(), 403 | 404 | 410 | 412 | 451) {
-        return Retest::Denied;
+        return Retest::DenialStands;
     }
     if !response_head.status.is_success() {
         return Retest::Inconclusive;

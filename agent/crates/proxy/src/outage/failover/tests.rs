@@ -335,7 +335,7 @@ fn play(case: Case) -> (End, u128, Vec<Phase>) {
                 Action::Wait(until) => deadline = until,
                 Action::Fail(FinalError::LastFailure) => break 'events LastFailure,
                 Action::Fail(FinalError::Abandoned(_)) => break 'events Abandoned,
-                Action::Fail(FinalError::NotAttempted) => panic!("the client has no error"),
+                Action::Fail(FinalError::NoResult) => panic!("the client has no error"),
             }
         }
         if let Some(result) = stale_result.take() {
