@@ -182,7 +182,7 @@ impl Failure {
             .is_some_and(|response| token::url_without_scope(response.headers()).is_some())
     }
 
-    /// Returns the upstream's 401, which the client can answer by repeating its request with
+    /// Returns the 401 response, which the client can answer by repeating its request with
     /// credentials.
     #[must_use]
     pub fn challenge(&self) -> Option<&Response<ResponseBody>> {

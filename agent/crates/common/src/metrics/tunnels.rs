@@ -15,7 +15,8 @@ use crate::lock::lock;
 /// together.
 const HOSTS_MAX: usize = 128;
 
-/// The name under which the hosts beyond `HOSTS_MAX` are counted, and logged once for all of them.
+/// The name under which the hosts beyond `HOSTS_MAX` are counted together. Only the first of those
+/// hosts is logged, under its own name.
 const OTHERS: &str = "others";
 
 /// All blind tunnels since startup.

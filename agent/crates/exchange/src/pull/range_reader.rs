@@ -140,8 +140,9 @@ impl RangeReader {
     async fn next(&mut self) -> Result<Option<Bytes>, PullError> {
         loop {
             if self.upstream_comparison.is_some() && self.rest().is_empty() {
-                // The cache's stream could still end with the error of a failed check. That does
-                // not concern this client, because `deliver` has sent it the upstream's bytes.
+                // The cache's stream could still end with an error, if the cached blob does not
+                // match its digest. That does not concern this client, because `deliver` has sent
+                // it the upstream's bytes.
                 return Ok(None);
             }
             let (cause, stage, error) = match self.next_before_deadline().await {
