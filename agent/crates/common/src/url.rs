@@ -38,7 +38,8 @@ pub fn redact(url: impl std::fmt::Display) -> String {
 }
 
 /// Hides `USER:PASSWORD` in a URL or an image's name that may be invalid. Unlike [`redact`], this
-/// needs no scheme, and allows any character in the password.
+/// needs no scheme, and allows any character in the password. A password that begins with a port
+/// number and `/` is taken for a port and a path, and stays.
 #[must_use]
 pub fn redact_password(name: &str) -> String {
     let start = name
@@ -113,7 +114,14 @@ fn is_token(before: &[&str], segment: &str, after: &[&str]) -> bool {
         // Oracle's object storage has pre-authenticated URLs of the shape `/p/TOKEN/n/NAMESPACE`.
         [.., "p"] if after.first() == Some(&"n") => true,
         // Cloudsmith's token follows the host. Other URLs have `public` or `basic` there.
-        [.., "dl.cloudsmith.io" | "dl.cloudsmith.io:443"] => !matches!(segment, "public" | "basic"),
+        [.., authority]
+            if matches!(
+                authority.rsplit('@').next(),
+                Some("dl.cloudsmith.io" | "dl.cloudsmith.io:443")
+            ) =>
+        {
+            !matches!(segment, "public" | "basic")
+        }
         // A JSON Web Token begins with `{"` in base64.
         _ => segment.starts_with("eyJ"),
     }
@@ -159,6 +167,7 @@ mod tests {
         // Each `{}` stands for a secret.
         for template in [
             "/t/{}/channel/linux-64/a.conda",
+            "https://{}@dl.cloudsmith.io/{}/org/repo/a.deb",
             "conda.example:8080/api/t/{}",
             "https://conda.example/t/{}/v2/a/blobs/b",
             "https://conda.example/v2/t/{}/a.conda",

@@ -208,7 +208,7 @@ impl AccessRequest {
     /// Returns the subjects that [`may_serve`] may read in the server's scope. Their facts say when
     /// the server last rejected the client's password.
     #[must_use]
-    pub fn password_subjects(&self) -> Vec<Subject> {
+    pub fn password_acceptance_subjects(&self) -> Vec<Subject> {
         let at_server = self.names().filter_map(|name| name.at_server);
         at_server.map(Subject::Access).collect()
     }

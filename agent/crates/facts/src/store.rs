@@ -211,7 +211,7 @@ impl FactStore {
         let server_scope = request.scope.server_scope();
         tokio::join!(
             self.fetch(&request.scope, content_subjects),
-            self.fetch(&server_scope, request.password_subjects())
+            self.fetch(&server_scope, request.password_acceptance_subjects())
         );
     }
 

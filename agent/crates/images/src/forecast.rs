@@ -112,7 +112,7 @@ pub(crate) struct LocatedImage {
     /// the module `search` finds it by its digest. A node does not serve an image that it knows
     /// only from the list of containerd's images which its pod's init container has saved (see
     /// `listed`).
-    pub(crate) is_shared_by_digest: bool,
+    pub(crate) is_served_in_shared_repository: bool,
     /// The digest of the image that the module `search` finds under `name`, if the repository is
     /// `shared`.
     pub(crate) shared_digest_for_name: Option<Digest>,
@@ -317,7 +317,7 @@ impl OutagePull<'_> {
 
     /// Returns who gets a manifest, and with it the blobs that it lists.
     fn availability_of(&self, digest: Digest) -> Availability {
-        if self.is_shared && self.image.is_shared_by_digest {
+        if self.is_shared && self.image.is_served_in_shared_repository {
             return Ok(GrantedClients::Anybody);
         }
         if self.route.is_bypassed {
@@ -482,7 +482,7 @@ mod tests {
                 is_in_inventory: true,
                 complete_manifests: BTreeSet::new(),
                 lacks_member_replies: false,
-                is_shared_by_digest: false,
+                is_served_in_shared_repository: false,
                 shared_digest_for_name: None,
                 is_on_member_of_old_release,
             };

@@ -374,7 +374,7 @@ fn located_images(totals: &Totals, holdings: &Holdings) -> Vec<LocatedImage> {
         is_in_inventory: total.is_in_inventory,
         complete_manifests: total.complete_manifests.clone(),
         lacks_member_replies: holdings.lacks_replies,
-        is_shared_by_digest: total.details.named_at_if_shared.is_some(),
+        is_served_in_shared_repository: total.details.named_at_if_shared.is_some(),
         shared_digest_for_name: latest[name].map(|(_, digest)| digest),
         is_on_member_of_old_release: total.is_on_member_of_old_release,
     };

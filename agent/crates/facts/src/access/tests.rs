@@ -147,7 +147,7 @@ fn check(request: &AccessRequest, cases: &[(&str, &[Event], Decision)]) {
             if *scope == repository() {
                 request.grant_subjects().contains(subject)
             } else {
-                request.password_subjects().contains(subject)
+                request.password_acceptance_subjects().contains(subject)
             }
         });
         assert_eq!(decide(&history), *expected, "{name}, from the named facts");

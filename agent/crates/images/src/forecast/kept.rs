@@ -118,7 +118,7 @@ fn to_located_image(image: Image) -> Option<LocatedImage> {
         lacks_member_replies: false,
         // The next two fields count only in a `shared` repository. They assume that other nodes
         // find this node's copy there, both by its digest and by its name.
-        is_shared_by_digest: true,
+        is_served_in_shared_repository: true,
         shared_digest_for_name: Some(top_manifest),
         // This field says whether the image's node is too old to send its facts for a forecast.
         is_on_member_of_old_release: false,
