@@ -116,65 +116,68 @@ pub struct RateLimits {
     download: RateLimit,
     /// Limits uploads to members.
     pub upload: RateLimit,
-    /// The bytes per second that each [`TaskRateLimit`] allows its task.
-    per_task: Arc<AtomicU64>,
+    /// The bytes per second that each [`DownloadRateLimit`] allows its download (the setting
+    /// `limits.per_task`).
+    per_download: Arc<AtomicU64>,
 }
 
-/// The download limit of one task. Both its own limit and the node's apply.
+/// The bandwidth limit of one download. All parts or segments of a file share it. The node's limit
+/// applies too.
 #[derive(Debug)]
-pub struct TaskRateLimit {
+pub struct DownloadRateLimit {
     node: Arc<RateLimits>,
-    task: RateLimit,
+    own: RateLimit,
 }
 
 impl RateLimits {
     /// Creates limits in bytes per second; 0 means unlimited.
-    pub fn new(download: u64, upload: u64, per_task: u64) -> Arc<Self> {
+    pub fn new(download: u64, upload: u64, per_download: u64) -> Arc<Self> {
         let limit = |rate| RateLimit::with_adjustable_rate(Arc::new(AtomicU64::new(rate)));
-        let per_task = Arc::new(AtomicU64::new(per_task));
+        let per_download = Arc::new(AtomicU64::new(per_download));
         Arc::new(Self {
             download: limit(download),
             upload: limit(upload),
-            per_task,
+            per_download,
         })
     }
 
     /// Changes the limits, including for downloads and uploads in progress.
-    pub fn set(&self, download: u64, upload: u64, per_task: u64) {
+    pub fn set(&self, download: u64, upload: u64, per_download: u64) {
         self.download.rate.store(download, Ordering::Relaxed);
         self.upload.rate.store(upload, Ordering::Relaxed);
-        self.per_task.store(per_task, Ordering::Relaxed);
+        self.per_download.store(per_download, Ordering::Relaxed);
     }
 
-    /// Creates the limit for a new task.
-    pub fn new_task_limit(self: &Arc<Self>) -> TaskRateLimit {
-        TaskRateLimit {
+    /// Creates the limit for a new download.
+    pub fn new_download_limit(self: &Arc<Self>) -> DownloadRateLimit {
+        DownloadRateLimit {
             node: self.clone(),
-            task: RateLimit::with_adjustable_rate(self.per_task.clone()),
+            own: RateLimit::with_adjustable_rate(self.per_download.clone()),
         }
     }
 }
 
-impl TaskRateLimit {
-    /// Returns whether the task or the node has a download limit, whether or not it is reached.
+impl DownloadRateLimit {
+    /// Returns whether this download or the node has a download limit, whether or not it is
+    /// reached.
     pub fn is_set(&self) -> bool {
-        self.task.is_set() || self.node.download.is_set()
+        self.own.is_set() || self.node.download.is_set()
     }
 
-    /// Returns whether a limit is slowing the download at this moment.
+    /// Returns whether the download is ahead of a limit at this moment.
     pub fn is_exceeded(&self) -> bool {
-        self.task.is_exceeded() || self.node.download.is_exceeded()
+        self.own.is_exceeded() || self.node.download.is_exceeded()
     }
 
     /// Counts received bytes.
     pub fn record_bytes(&self, bytes: u64) {
-        self.task.record_bytes(bytes);
+        self.own.record_bytes(bytes);
         self.node.download.record_bytes(bytes);
     }
 
     /// Waits until more bytes may be received.
     pub async fn wait_for_capacity(&self) {
-        self.task.wait_for_capacity().await;
+        self.own.wait_for_capacity().await;
         self.node.download.wait_for_capacity().await;
     }
 }
@@ -191,7 +194,7 @@ mod tests {
     const UNLIMITED: u64 = 0;
 
     /// Transfers chunks for `TRANSFER_SECONDS` and returns the number of bytes.
-    async fn transfer(limit: &TaskRateLimit) -> u64 {
+    async fn transfer(limit: &DownloadRateLimit) -> u64 {
         let until = Instant::now() + Duration::from_secs(TRANSFER_SECONDS);
         let mut bytes = 0;
         while Instant::now() < until {
@@ -218,14 +221,14 @@ mod tests {
         fn throughput_matches_the_limits(
             node_quarter_mib_per_second in 1u64..2000,
             task_quarter_mib_per_second in 1u64..2000,
-            task_count in 1usize..6
+            download_count in 1usize..6
         ) {
             let node_rate = node_quarter_mib_per_second << 18;
             let task_rate = task_quarter_mib_per_second << 18;
             paused_runtime().block_on(async {
                 let limits = RateLimits::new(node_rate, UNLIMITED, task_rate);
-                let tasks: Vec<TaskRateLimit> =
-                    std::iter::repeat_with(|| limits.new_task_limit()).take(task_count).collect();
+                let tasks: Vec<DownloadRateLimit> =
+                    std::iter::repeat_with(|| limits.new_download_limit()).take(download_count).collect();
                 let transferred = join_all(tasks.iter().map(transfer)).await;
                 let total: u64 = transferred.iter().sum();
                 let expected = TRANSFER_SECONDS * node_rate.min(task_rate * tasks.len() as u64);
@@ -252,9 +255,9 @@ mod tests {
         paused_runtime().block_on(async {
             let download = 1 << 20;
             let upload = 1 << 20;
-            let per_task = UNLIMITED;
-            let limits = RateLimits::new(download, upload, per_task);
-            let task = limits.new_task_limit();
+            let per_download = UNLIMITED;
+            let limits = RateLimits::new(download, upload, per_download);
+            let task = limits.new_download_limit();
             let begin = Instant::now();
             assert!(task.is_set());
             task.record_bytes(100 << 20);
@@ -263,7 +266,7 @@ mod tests {
                 sleep(Duration::from_secs(10)).await;
                 let download = UNLIMITED;
                 let upload = 30 << 20;
-                limits.set(download, upload, per_task);
+                limits.set(download, upload, per_download);
             };
             // Each of these futures returns how long it has waited. The first waits for the
             // download limit, which is removed, and the second for the upload limit, which is
@@ -286,7 +289,7 @@ mod tests {
                 "{raised:?}"
             );
             let no_limits = RateLimits::new(UNLIMITED, UNLIMITED, UNLIMITED);
-            assert!(!no_limits.new_task_limit().is_set());
+            assert!(!no_limits.new_download_limit().is_set());
         });
     }
 }

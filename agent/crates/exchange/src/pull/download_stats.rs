@@ -10,7 +10,7 @@ use std::time::{Duration, SystemTime};
 
 use darter_common::clock::WallTime;
 use darter_common::lock::lock;
-use darter_common::rate::{RateLimits, TaskRateLimit};
+use darter_common::rate::{DownloadRateLimit, RateLimits};
 use darter_common::readable::ByteSize;
 use darter_swarm::times;
 use darter_tracker::{NodeId, TaskId};
@@ -27,7 +27,7 @@ use crate::traces::{FinishedSpan, SpanKind};
 #[derive(Debug)]
 pub(crate) struct Download {
     pub(super) stats: DownloadStats,
-    pub(super) bandwidth_limit: TaskRateLimit,
+    pub(super) bandwidth_limit: DownloadRateLimit,
     /// The number of runs (range requests) that this node may have open at the upstream for parts
     /// that the client has not reached yet.
     pub(super) runs_ahead_max: AtomicUsize,
@@ -45,7 +45,7 @@ impl Download {
     pub(super) fn new(limits: &Arc<RateLimits>) -> Arc<Self> {
         Arc::new(Self {
             stats: DownloadStats::default(),
-            bandwidth_limit: limits.new_task_limit(),
+            bandwidth_limit: limits.new_download_limit(),
             runs_ahead_max: AtomicUsize::new(1),
             hashes_pieces_on_arrival: AtomicBool::new(false),
             has_used_other_supplier: AtomicBool::new(false),
