@@ -90,7 +90,10 @@ impl Pipeline {
             blobs,
             metrics,
         });
-        token_refresh::revoke_on_refused_refresh(&services, settings.when_registry_down.clone());
+        token_refresh::revoke_on_refusal_after_refresh(
+            &services,
+            settings.when_registry_down.clone(),
+        );
         let registries = RegistryState::new(settings.grant_sharing.clone());
         Ok(Self {
             identifier,

@@ -14,10 +14,10 @@
 //! runtime deletes it.
 //!
 //! A task's id is usually just the blob's digest. If the upstream is untrusted, the id also
-//! includes that upstream, which only claims to have the blob (`TaskId::claimed`). Such a task
-//! becomes a runtime blob only by an offload. One file can have such a task for each upstream, so a
-//! client could add any number of them. They are therefore the only runtime blobs that are evicted,
-//! which leaves the runtime's file in place.
+//! includes that upstream or its repository, which only claims to have the blob
+//! (`TaskId::claimed`). Such a task becomes a runtime blob only by an offload. One file can have
+//! such a task for each upstream, so a client could add any number of them. They are therefore the
+//! only runtime blobs that are evicted, which leaves the runtime's file in place.
 //!
 //! `TaskId::digest` returns the whole id in the form of a `Digest`, and `TaskId::blob` converts
 //! that back. The digest of the blob's bytes is `TaskId::content`.

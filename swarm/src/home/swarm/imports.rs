@@ -1,9 +1,9 @@
 //! Decides which member *imports* a piece: takes it from another zone, for all of its own zone.
 //!
-//! Neighbours share a zone, so a piece crosses zones only if the home names a holder there. The
-//! home does that for one member per zone and piece. That member is the piece's *importer*, and the
-//! holder is its *exporter*. A *holder* of a piece need not have the whole blob. `Swarm` is the
-//! home's state for one task.
+//! Neighbours share a zone, so a piece crosses zones only if the home tells a member about a holder
+//! in another zone. The home does that for one member per zone and piece. That member is the
+//! piece's *importer*, and the holder is its *exporter*. A *holder* of a piece need not have the
+//! whole blob. `Swarm` is the home's state for one task.
 //!
 //! While few members have the whole blob, their uplinks are the bottleneck. So those holders are
 //! *spared*: they do not export a piece that another member has or is about to get (`exporters` has

@@ -41,9 +41,10 @@ pub(super) fn delegation_for_refresh(request: &RegistryRequest<'_>) -> Option<De
     request_with_password.auth.delegation().cloned()
 }
 
-/// Makes a refused token refresh revoke the grants of its credentials, as a refusal of the client's
-/// own request does.
-pub(crate) fn revoke_on_refused_refresh(
+/// Sets up the revocation of a client's grants when the registry refuses a request for which the
+/// agent has refreshed the client's token. A refusal of the client's own request has the same
+/// effect.
+pub(crate) fn revoke_on_refusal_after_refresh(
     services: &Arc<Services>,
     outage_policies: PerRegistry<WhenRegistryDown>,
 ) {
