@@ -348,7 +348,10 @@ impl FolderDisk {
                 self.sync_and_mark_complete(&key, &file, bytes.len() as u64, &hash)?;
             }
             make_directory(&directory, PRIVATE_DIRECTORY_MODE)?;
-            fs::hard_link(self.stored_file_path(&key), directory.join(&key))?;
+            // Documents with the same bytes share one file.
+            if !keys.contains(&key) {
+                fs::hard_link(self.stored_file_path(&key), directory.join(&key))?;
+            }
             keys.push(key);
         }
         Ok(keys)

@@ -165,7 +165,8 @@ impl<'a> BatchVouchers<'a> {
         if voucher.is_none() {
             // This node may have accepted the piece by its midstates alone, on the strength of a
             // voucher that is not in the cache. It cannot send that voucher along, so it must then
-            // check the bytes against the digest in the proof. No other piece is hashed here.
+            // check the bytes against the digest in the proof. `confirm_piece_digest` does nothing
+            // for a piece whose digest this node has already checked.
             blob.confirm_piece_digest(piece, proof, bytes).await?;
             // A new claim that covers the midstates saves each receiver a hash. But if another
             // member has signed the proof, this node must check that signature before it makes a

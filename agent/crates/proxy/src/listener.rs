@@ -314,8 +314,10 @@ impl Proxy {
                 mirror_port_registry: match kind {
                     ListenerKind::Mirror(registry) => {
                         // Facts are stored by scheme and host. This call gives `registry` the
-                        // scheme with which containerd names it, so that this port's clients share
-                        // their facts with containerd's pulls.
+                        // scheme that the agent assumes when containerd names the same host in the
+                        // parameter `ns`. This port's clients then share their facts with
+                        // containerd's pulls. The result is `None` only if no valid URL can be
+                        // built for the registry.
                         self.pipeline.identifier.registry_of_mirror_port(registry)
                     }
                     _ => None,

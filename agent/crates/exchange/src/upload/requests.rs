@@ -27,7 +27,9 @@ pub(crate) enum PeerRequest {
         oneshot::Sender<Option<(Offer, PeerStream)>>,
     ),
     /// The peer requests a turn. The `u32` is the number of the task's pieces that it claims to
-    /// have. The peer with the fewest gets its turn first.
+    /// have. The peer with the fewest gets its turn first. Here and in `UseTurn`, `Err` refuses the
+    /// request. It has `Some` if the uploader, which is this node, is at fault because it lacks the
+    /// pieces, and `None` if nobody is.
     RequestTurn(
         NodeId,
         TaskId,
