@@ -38,7 +38,7 @@ pub type Zone = u16;
 pub struct Introductions {
     members: BTreeMap<NodeId, GraphMember>,
     /// The *open* members of each zone, which are those with fewer than [`DEGREE_MAX`] neighbours.
-    /// Each comes with its `sort_key`, so that they are in random order.
+    /// Each comes with its `introduction_rank`, so that they are in random order.
     open_by_zone: BTreeMap<Zone, BTreeSet<(u64, NodeId)>>,
 }
 
@@ -46,23 +46,23 @@ pub struct Introductions {
 struct GraphMember {
     zone: Zone,
     /// A random sort key, drawn when the member joins.
-    sort_key: u64,
+    introduction_rank: u64,
     neighbours: BTreeSet<NodeId>,
 }
 
 impl Introductions {
-    /// Adds a member, unless it is already present. `sort_key` must be random.
-    pub fn insert(&mut self, node: NodeId, zone: Zone, sort_key: u64) {
+    /// Adds a member, unless it is already present. `introduction_rank` must be random.
+    pub fn insert(&mut self, node: NodeId, zone: Zone, introduction_rank: u64) {
         if let Entry::Vacant(entry) = self.members.entry(node) {
             entry.insert(GraphMember {
                 zone,
-                sort_key,
+                introduction_rank,
                 neighbours: BTreeSet::new(),
             });
             self.open_by_zone
                 .entry(zone)
                 .or_default()
-                .insert((sort_key, node));
+                .insert((introduction_rank, node));
         }
     }
 
@@ -77,11 +77,11 @@ impl Introductions {
                 self.open_by_zone
                     .entry(member.zone)
                     .or_default()
-                    .insert((member.sort_key, other));
+                    .insert((member.introduction_rank, other));
             }
         }
         if let Some(member) = self.members.remove(&node) {
-            self.remove_from_open(member.zone, (member.sort_key, node));
+            self.remove_from_open(member.zone, (member.introduction_rank, node));
         }
     }
 
@@ -135,7 +135,7 @@ impl Introductions {
         member.neighbours.insert(other);
         if member.neighbours.len() >= DEGREE_MAX {
             let zone = member.zone;
-            let entry = (member.sort_key, node);
+            let entry = (member.introduction_rank, node);
             self.remove_from_open(zone, entry);
         }
     }
@@ -270,8 +270,8 @@ mod tests {
         let newcomer = NodeId::from_bytes([1; 16]);
         let mut rng = StdRng::seed_from_u64(6);
         let zone = 0;
-        let sort_key = 1;
-        graph.insert(newcomer, zone, sort_key);
+        let introduction_rank = 1;
+        graph.insert(newcomer, zone, introduction_rank);
         let first_two = BTreeSet::from([nodes[0], nodes[1]]);
         assert_eq!(
             graph.introduce(newcomer, DEGREE, &first_two, &mut rng),

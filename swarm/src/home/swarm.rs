@@ -250,10 +250,10 @@ impl Swarm {
         self.forget_pieces(from);
         self.leases.release_all(from);
         // `introductions` orders the members by random keys.
-        let sort_key = rng.random();
+        let introduction_rank = rng.random();
         let zone = zone_by_member.get(&from).copied().unwrap_or_default();
         self.update_zone(from, zone, rng);
-        self.introductions.insert(from, zone, sort_key);
+        self.introductions.insert(from, zone, introduction_rank);
         self.blamed.remove(&from);
         let member = self.add_to_zone(from, zone);
         member.has_registered_since_stall = true;
@@ -520,12 +520,12 @@ impl Swarm {
         })
     }
 
-    /// Adds a holder that has not registered, unless its pieces are already known. `sort_key` is
-    /// its random place in the order of `introductions`.
+    /// Adds a holder that has not registered, unless its pieces are already known.
+    /// `introduction_rank` is its random place in the order of `introductions`.
     pub(super) fn learn_holder(
         &mut self,
         holder: &Holder,
-        (zone, sort_key): (Zone, u64),
+        (zone, introduction_rank): (Zone, u64),
         now: Instant,
     ) {
         let known = self.members.get(&holder.member);
@@ -537,7 +537,8 @@ impl Swarm {
         }
         self.last_used = now;
         self.add_to_zone(holder.member, zone);
-        self.introductions.insert(holder.member, zone, sort_key);
+        self.introductions
+            .insert(holder.member, zone, introduction_rank);
         self.record_pieces(holder.member, Some(&holder.have), now);
     }
 

@@ -360,10 +360,10 @@ mod tests {
             },
         };
         let nodes = Vec::from_iter((1..=500).map(node));
-        let brief = false;
-        let verbose = true;
-        snapshot::assert_matches("status-cluster", &overview(&nodes[..3], brief));
-        assert!(overview(&nodes, brief).ends_with("and 480 more, which --verbose lists\n"));
-        assert!(overview(&nodes, verbose).contains("node-500"));
+        let is_verbose = false;
+        snapshot::assert_matches("status-cluster", &overview(&nodes[..3], is_verbose));
+        assert!(overview(&nodes, is_verbose).ends_with("and 480 more, which --verbose lists\n"));
+        let is_verbose = true;
+        assert!(overview(&nodes, is_verbose).contains("node-500"));
     }
 }

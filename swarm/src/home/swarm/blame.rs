@@ -50,7 +50,8 @@ impl Complaint {
 }
 
 impl Swarm {
-    /// Handles a member's report that a peer has failed it.
+    /// Handles a member's report that a peer has failed it. "Client" in `ClientErrorRequest` means
+    /// the reporting member.
     pub(in crate::home) fn report_error(
         &mut self,
         from: NodeId,
@@ -233,8 +234,8 @@ mod tests {
             have: Bitmap::full(geometry.pieces()),
         };
         let zone = 0;
-        let sort_key = 0;
-        swarm.learn_holder(&holder, (zone, sort_key), now);
+        let introduction_rank = 0;
+        swarm.learn_holder(&holder, (zone, introduction_rank), now);
         let is_mere_silence = false;
         for byte in 1..=200 {
             now += Duration::from_millis(1);

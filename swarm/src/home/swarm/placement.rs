@@ -37,8 +37,9 @@ impl Swarm {
         // Neighbours share a zone, so the member loses its neighbours, and becomes a candidate
         // neighbour for the members of its new zone.
         self.introductions.remove(node);
-        // `sort_key` is the member's place in the random order from which neighbours are drawn.
-        let sort_key = rng.random();
-        self.introductions.insert(node, zone, sort_key);
+        // `introduction_rank` is the member's place in the random order from which neighbours are
+        // drawn.
+        let introduction_rank = rng.random();
+        self.introductions.insert(node, zone, introduction_rank);
     }
 }
