@@ -355,8 +355,8 @@ impl Swarm {
             member.might_not_pull_all_pieces =
                 Mark::Only.is_on(&request.lacking) || Mark::Last.is_on(&request.lacking);
         }
-        // This adds the pieces that the caller can get within its zone. It is `None` if all members
-        // of the task share a zone.
+        // This pairs the request with the set of pieces that the caller can get within its zone.
+        // The result is `None` if all members of the task share a zone.
         let request_with_zone = self.request_with_zone(from, request, &hidden_members, now);
         // A member that is alone in its zone is told once that another zone pulls the task. That
         // notice names a member of the other zone, with an empty range of pieces.

@@ -251,7 +251,7 @@ impl Principal {
     }
 
     /// Returns whether a refusal of this request would be a refusal of its identity. It would not
-    /// if the token has expired, or is for another repository.
+    /// if the token has expired, or is known to be for another repository.
     pub(crate) fn refusal_applies_to_identity(&self) -> bool {
         match self.proof {
             IdentityProof::TokenFetchedElsewhere { has_expired } => !has_expired,
@@ -368,7 +368,7 @@ mod tests {
             "authorization",
             &bearer(r#"{"iss":"quay","sub":"(anonymous)"}"#)
         )]));
-        for named_user in [
+        for not_marked_anonymous in [
             bearer(r#"{"iss":"auth.docker.io","sub":"alice"}"#),
             bearer(r#"{"iss":"auth.docker.io"}"#),
             bearer(r#"{"iss":"git.example.org","sub":""}"#),
@@ -378,8 +378,8 @@ mod tests {
             "Bearer a.b.c".to_owned(),
         ] {
             assert!(
-                !is_anonymous(&[("authorization", &named_user)]),
-                "{named_user}"
+                !is_anonymous(&[("authorization", &not_marked_anonymous)]),
+                "{not_marked_anonymous}"
             );
         }
         assert!(!is_anonymous(&[
