@@ -174,7 +174,7 @@ impl FolderDisk {
             .filter_map(|name| self.read_record(&name));
         Ok(records
             .flat_map(|record| record.files)
-            .filter(|file| self.is_complete_and_undamaged(&file.key))
+            .filter(|file| self.is_marked_usable(&file.key))
             .filter_map(|file| file.sha256)
             .collect())
     }
@@ -197,7 +197,7 @@ impl FolderDisk {
 
     /// Returns whether the file `key` has been written to its end, and not been found damaged
     /// since.
-    pub(super) fn is_complete_and_undamaged(&self, key: &str) -> bool {
+    pub(super) fn is_marked_usable(&self, key: &str) -> bool {
         let path = self.stored_file_path(key);
         path.is_file() && path.with_extension(HASH_EXTENSION).exists()
     }
@@ -291,7 +291,7 @@ impl FolderDisk {
         let _hard_links = lock(&self.hard_links_lock);
         let stored = self.stored_file_path(key);
         let staged = self.staged_path(name, path);
-        let file = if self.is_complete_and_undamaged(key) {
+        let file = if self.is_marked_usable(key) {
             None
         } else {
             ignore_not_found(fs::remove_file(stored.with_extension(HASH_EXTENSION)))?;
@@ -319,7 +319,7 @@ impl FolderDisk {
     /// is.
     pub(super) fn stage_if_complete(&self, name: &str, path: &str, key: &str) -> io::Result<bool> {
         let _hard_links = lock(&self.hard_links_lock);
-        if !self.is_complete_and_undamaged(key) {
+        if !self.is_marked_usable(key) {
             return Ok(false);
         }
         let staged = self.staged_path(name, path);
@@ -342,7 +342,7 @@ impl FolderDisk {
         for bytes in documents.iter().map(AsRef::as_ref) {
             let hash = blake3::hash(bytes);
             let key = hash.to_string();
-            if !self.is_complete_and_undamaged(&key) {
+            if !self.is_marked_usable(&key) {
                 let mut file = File::create(self.stored_file_path(&key))?;
                 file.write_all(bytes)?;
                 self.sync_and_mark_complete(&key, &file, bytes.len() as u64, &hash)?;
@@ -389,7 +389,7 @@ impl FolderDisk {
         if key == new_key {
             return Ok(());
         }
-        if self.is_intact(new_key) {
+        if self.rehash_matches(new_key) {
             fs::remove_file(&staged)?;
             fs::hard_link(new, staged)?;
             return Ok(remove_file_and_hash(&old)?);
@@ -400,7 +400,7 @@ impl FolderDisk {
     }
 
     /// Returns whether a file is complete and still matches its hash. This reads all of it.
-    pub(super) fn is_intact(&self, key: &str) -> bool {
+    pub(super) fn rehash_matches(&self, key: &str) -> bool {
         let mut hasher = blake3::Hasher::new();
         let read = File::open(self.stored_file_path(key))
             .and_then(|file| hasher.update_reader(file).map(drop));

@@ -414,18 +414,18 @@ pub(super) async fn start_serving_from_file(
     };
     let key = held_file.key.clone();
     let pulls_on_disk_thread = pulls.clone();
-    let is_intact = check == HashCheck::Done
+    let rehash_matches = check == HashCheck::Done
         || context
             .run_disk_work(move |disk| {
-                let is_intact = disk.is_intact(&key);
-                if !is_intact {
+                let rehash_matches = disk.rehash_matches(&key);
+                if !rehash_matches {
                     pulls_on_disk_thread.stop_serving_from_file(task, length);
                     disk.discard_damaged(&key)?;
                 }
-                Ok(is_intact)
+                Ok(rehash_matches)
             })
             .await?;
-    if !is_intact {
+    if !rehash_matches {
         return Err(format!(
             "{} is damaged on the disk, and is fetched again",
             held_file.path

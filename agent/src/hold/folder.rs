@@ -108,11 +108,11 @@ pub(super) async fn check_and_resume_sharing(
     }
     let entry_name = entry_name.to_owned();
     let record = record.clone();
-    let is_intact = context.run_disk_work(move |disk| {
+    let rehash_matches = context.run_disk_work(move |disk| {
         let is_complete = record
             .files_and_documents_outside_cache()
-            .all(|file| disk.is_complete_and_undamaged(&file.key));
+            .all(|file| disk.is_marked_usable(&file.key));
         Ok(is_complete && disk.has_complete_folder(&entry_name, &record.files))
     });
-    Ok(is_intact.await?)
+    Ok(rehash_matches.await?)
 }

@@ -101,7 +101,7 @@ async fn scrub(context: &HoldContext, limit: &RateLimit) -> Result<(), DiskError
         let discard = context.run_disk_work(move |disk| {
             // The file may have been deleted or written anew while it was read. So it is discarded
             // only if it is still marked as complete, and fails a second check of its hash.
-            if !disk.is_complete_and_undamaged(&key) || disk.is_intact(&key) {
+            if !disk.is_marked_usable(&key) || disk.rehash_matches(&key) {
                 return Ok(());
             }
             for file in &files {

@@ -29,7 +29,7 @@ use tokio::time::Instant;
 use crate::auth::Secret;
 use crate::credential_hash::CredentialHash;
 use crate::lockout::{API_ROOT_REPOSITORY, Lockout};
-use crate::session::{AcceptedAuthorization, ImagePullGuard, SignInSession};
+use crate::session::{AcceptedAuthorization, KeepTokenGuard, SignInSession};
 
 /// The number of sessions that are remembered. Beyond it the least recently used is forgotten, and
 /// the agent signs in again at that repository's next request.
@@ -109,7 +109,7 @@ impl Accounts {
     /// Counts a request as part of the session's running image pull until the guard is dropped. If
     /// no image pull is running, a new one begins, and the session's token is forgotten. A token
     /// stays valid after its password has been revoked, so it is used for only one image pull.
-    pub(crate) fn join_image_pull(&self, key: &SignInSessionKey) -> ImagePullGuard {
+    pub(crate) fn join_image_pull(&self, key: &SignInSessionKey) -> KeepTokenGuard {
         self.with_session(key, |session| session.join_image_pull(Instant::now()))
     }
 

@@ -393,7 +393,7 @@ impl Upstream {
             // Any other request can be slow even without a body, as when an upload is committed.
             _ => tokio::select! {
                 response = response => Some(response),
-                () = wait_for_idle(|| *last_activity.borrow(), UPLOAD_RESPONSE_TIMEOUT) => None,
+                () = wait_until_transfer_is_idle(|| *last_activity.borrow(), UPLOAD_RESPONSE_TIMEOUT) => None,
             },
         };
         match result {
@@ -413,7 +413,7 @@ impl Upstream {
 
 /// Completes once an upload or a tunnel has been idle for `idle_timeout`. `active_at` returns the
 /// time of its last activity.
-pub async fn wait_for_idle(active_at: impl Fn() -> Instant, idle_timeout: Duration) {
+pub async fn wait_until_transfer_is_idle(active_at: impl Fn() -> Instant, idle_timeout: Duration) {
     loop {
         let deadline = active_at() + idle_timeout;
         if deadline <= Instant::now() {

@@ -58,7 +58,7 @@ mod version;
 pub use auth::{Auth, Credentials, Delegation, Owner, Secret};
 pub use body::UpstreamRequestBody;
 pub use certificate::{CertificateId, ClientCertificate};
-pub use client::{ConnectionPolicy, Upstream, UpstreamSettings, wait_for_idle};
+pub use client::{ConnectionPolicy, Upstream, UpstreamSettings, wait_until_transfer_is_idle};
 pub use credential_hash::CredentialHash;
 pub use credentials_file::{CREDENTIALS_BYTES_MAX, basic_credentials};
 pub use darter_swarm::retry::ErrorClass;
@@ -70,6 +70,6 @@ pub use headers::{
 pub use limit::FETCHES_MAX;
 pub use redirect::FollowedResponse;
 pub use request::{FilePart, PullThroughNamespace, UpstreamRequest, VerbatimHeaders};
-pub use session::ImagePullGuard;
+pub use session::KeepTokenGuard;
 pub use target::{TargetError, is_redirect, resolve_location};
 pub use version::FileVersion;

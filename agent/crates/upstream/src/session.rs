@@ -44,7 +44,7 @@ pub(crate) struct SignInSession {
 
 /// Marks one request of a pull as open. While a guard exists, the pull counts as running, and its
 /// sign-in session does not forget the token.
-pub struct ImagePullGuard(LastRequestEnd);
+pub struct KeepTokenGuard(LastRequestEnd);
 
 impl AcceptedAuthorization {
     pub(crate) fn secret(&self) -> &Secret {
@@ -57,7 +57,7 @@ impl AcceptedAuthorization {
 impl SignInSession {
     /// Adds a request to the running pull. If no pull is running, a new pull begins without a
     /// token.
-    pub(crate) fn join_image_pull(&mut self, now: Instant) -> ImagePullGuard {
+    pub(crate) fn join_image_pull(&mut self, now: Instant) -> KeepTokenGuard {
         let has_open_request = Arc::strong_count(&self.last_request_end) > 1;
         let last_request_end = *lock(&self.last_request_end);
         let has_recent_request = last_request_end.is_some_and(|end| now < end + PULL_IDLE_MAX);
@@ -65,11 +65,11 @@ impl SignInSession {
         if has_token && !has_open_request && !has_recent_request {
             self.accepted = None;
         }
-        ImagePullGuard(self.last_request_end.clone())
+        KeepTokenGuard(self.last_request_end.clone())
     }
 }
 
-impl Drop for ImagePullGuard {
+impl Drop for KeepTokenGuard {
     fn drop(&mut self) {
         *lock(&self.0) = Some(Instant::now());
     }

@@ -44,7 +44,7 @@ use crate::lockout::{API_ROOT_REPOSITORY, Lockout};
 use crate::pool::Purpose;
 use crate::realm::RealmCredentials;
 use crate::request::UpstreamRequest;
-use crate::session::{AcceptedAuthorization, ImagePullGuard};
+use crate::session::{AcceptedAuthorization, KeepTokenGuard};
 use crate::target::{UpstreamTarget, resolve_location};
 use crate::token;
 
@@ -105,7 +105,7 @@ impl Upstream {
     /// image, if the agent signs in for the request. The agent retains the image pull's token while
     /// the guard exists, even if the cache serves the request.
     #[must_use]
-    pub fn retain_token_for_image_pull(&self, request: &UpstreamRequest) -> Option<ImagePullGuard> {
+    pub fn retain_token_for_image_pull(&self, request: &UpstreamRequest) -> Option<KeepTokenGuard> {
         let target = self.target(&request.url).ok()?;
         let UpstreamRequest { headers, auth, .. } = request;
         // This read is built only to compute the session's key. It is never sent, so its purpose

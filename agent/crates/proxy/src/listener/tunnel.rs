@@ -11,7 +11,7 @@ use darter_common::metrics::TunnelCounters;
 use darter_common::server::Server;
 use darter_upstream::dial::ATTEMPT_TIMEOUT;
 use darter_upstream::dial::link::UpstreamStream;
-use darter_upstream::{Upstream, UpstreamError, wait_for_idle};
+use darter_upstream::{Upstream, UpstreamError, wait_until_transfer_is_idle};
 use http::Uri;
 use tokio::io::copy_bidirectional;
 use tokio::time::{Instant, timeout};
@@ -90,12 +90,12 @@ pub(super) async fn relay(
                 tracing::debug!(%error, "a tunnel broke");
             }
         }
-        () = wait_for_idle(|| *lock(&last_active_at), TUNNEL_IDLE_TIMEOUT) => {
+        () = wait_until_transfer_is_idle(|| *lock(&last_active_at), TUNNEL_IDLE_TIMEOUT) => {
             tracing::debug!("a tunnel was idle for too long");
         }
         () = async {
             stop.cancelled().await;
-            wait_for_idle(|| *lock(&last_active_at), SHUTDOWN_IDLE_TIMEOUT).await
+            wait_until_transfer_is_idle(|| *lock(&last_active_at), SHUTDOWN_IDLE_TIMEOUT).await
         } => {}
     }
     total_bytes.load(Ordering::Relaxed)
