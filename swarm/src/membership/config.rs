@@ -24,9 +24,9 @@ const INDIRECT_PROBES: NonZeroUsize = NonZeroUsize::new(5).unwrap();
 const TRANSMISSIONS_MAX: NonZeroU8 = NonZeroU8::new(14).unwrap();
 /// Time to refute a suspicion: 25 gossip rounds.
 const SUSPICION_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long a dead member is remembered. It may only be cut off by a partition, so it is sent
-/// requests to join during this time, which foca calls *announcements*. Longer partitions heal
-/// through announcements to the bootstrap addresses (see the module `schedule`).
+/// How long a dead member is remembered. The member may still be alive behind a partition. So
+/// during this time it is sent requests to join, which foca calls *announcements*. Longer
+/// partitions heal through announcements to the bootstrap addresses (see the module `schedule`).
 const DOWN_RETENTION: Duration = Duration::from_secs(15 * 60);
 /// Interval and fan-out of announcements to dead members, which heal partitions.
 const ANNOUNCE_TO_DOWN: PeriodicParams = PeriodicParams {

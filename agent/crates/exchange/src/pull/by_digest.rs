@@ -1,8 +1,8 @@
 //! Finds and removes tasks by their digest, for operators.
 //!
-//! Some blobs, such as those of an untrusted registry, are shared only among the clients of one
-//! upstream. The task ID of such a *per-upstream copy* contains the digest and a hash of that
-//! upstream.
+//! Some blobs are shared only among the clients of one upstream, or of one repository if the
+//! upstream is an untrusted registry. The task ID of such a *per-upstream copy* contains the digest
+//! and a hash of that upstream or repository.
 //!
 //! A blob can also be stored in parts, which are slices with a task each, or in an excerpt, a
 //! second task for short ranges. The IDs of parts and excerpts are hashes, and cannot be traced
@@ -55,7 +55,7 @@ pub(super) fn record_parts_or_excerpt(pulls: &Arc<Pulls>, task: TaskId, length: 
         return;
     }
     let split_tasks = pulls.reads.split_tasks();
-    // `built_in_limits` returns the settings that say how tasks are split, such as the length of a
+    // `built_in_limits` returns the sizes that say how tasks are split, such as the length of a
     // part.
     let is_new_entry = split_tasks.insert(task, length, pulls.built_in_limits());
     if !is_new_entry {
