@@ -71,13 +71,13 @@ install_for_case() {
             chaos-tests/recipes/install.sh ranges
             ;;
         broken*) debian prometheus ;;
-        releases*) build_earlier_releases ;;
+        releases*) build_earlier_release ;;
         systemd) debian pgrep=procps ;;
         year | way-back)
             debian dh=debhelper pgrep=procps
             install_go
             chaos-tests/recipes/install.sh hosts
-            [ "$1" = year ] || build_earlier_releases
+            [ "$1" = year ] || build_earlier_release
             ;;
         shipped)
             debian debootstrap dh=debhelper musl-gcc=musl-tools build-essential
@@ -93,7 +93,7 @@ install_for_case() {
             ;;
         cluster-*)
             install_kubernetes
-            build_earlier_releases 8915ef9d
+            build_earlier_release
             ;;
     esac
 }
@@ -115,16 +115,13 @@ install_coredns() {
     fi
 }
 
-# Builds the release $1, or else each that has a record, unless EARLIER already names programs.
-build_earlier_releases() {
+# Builds the latest release, unless EARLIER already names programs.
+build_earlier_release() {
     [ -z "${EARLIER:-}" ] || return 0
-    local record commit folder=$tools/earlier
-    for record in agent/tests/system/released/${1:-*}/; do
-        commit=$(basename "$record")
-        if ! [ -x "$folder/darter-$commit" ]; then
-            cargo install --locked --force --git "file://$PWD" --rev "$commit" --root "$folder" darter-agent
-            mv "$folder/bin/darter" "$folder/darter-$commit"
-        fi
-        export EARLIER=${EARLIER:+$EARLIER:}$folder/darter-$commit
-    done
+    local commit=e74602bb folder=$tools/earlier
+    if ! [ -x "$folder/darter-$commit" ]; then
+        cargo install --locked --force --git "file://$PWD" --rev "$commit" --root "$folder" darter-agent
+        mv "$folder/bin/darter" "$folder/darter-$commit"
+    fi
+    export EARLIER=$folder/darter-$commit
 }

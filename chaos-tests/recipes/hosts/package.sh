@@ -24,14 +24,10 @@ next() {
     build next "$PROJECT" "$DARTER" +1
 }
 
-# Packages the newest of the programs with the units and scripts of its commit, and prints that.
+# Packages the program $1 with the units and scripts of its commit, and prints that.
 earlier() {
-    local newest program git=(git -c safe.directory="$PROJECT")
-    newest=$("${git[@]}" rev-list --max-count=1 "${@##*-}")
-    for program; do
-        [[ $newest != "${program##*-}"* ]] || break
-    done
-    "${git[@]}" archive --prefix=earlier-source/ "$newest" | tar --extract --directory "$LAB"
-    build earlier "$LAB/earlier-source" "$program"
-    echo "${program##*-}"
+    local commit=${1##*-}
+    git -c safe.directory="$PROJECT" archive --prefix=earlier-source/ "$commit" | tar --extract --directory "$LAB"
+    build earlier "$LAB/earlier-source" "$1"
+    echo "$commit"
 }

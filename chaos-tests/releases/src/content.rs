@@ -21,7 +21,7 @@ pub(crate) const PRIVATE_IMAGE: &str = "image with a login";
 pub(crate) const RULE: &str = "rule";
 pub(crate) const MODEL: &str = "model";
 
-/// The kinds that every release is offered. A record lists those that its release cached.
+/// The kinds that one request caches. A record lists those that its release has.
 pub(crate) const KINDS: [&str; 18] = [
     IMAGE,
     UNNAMED_IMAGE,
@@ -203,9 +203,11 @@ impl SampleContent {
         }
     }
 
-    /// Fetches a range of a file.
+    /// Fetches a range of a file or a layer.
     pub(crate) async fn fetch_range(&self, node: &ReleaseNode, range: Range<u64>) -> Result<()> {
-        let ContentRequest::Http(target, _) = &self.request else {
+        let (ContentRequest::Http(target, _) | ContentRequest::Image([_, target], _)) =
+            &self.request
+        else {
             bail!("{} has no ranges", self.name);
         };
         let text = format!("bytes={}-{}", range.start, range.end - 1);

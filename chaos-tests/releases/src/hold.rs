@@ -17,8 +17,7 @@ pub(crate) const FOLDER: &str = "held folder";
 pub(crate) const IMAGE: &str = "held image";
 pub(crate) const KINDS: [&str; 2] = [FOLDER, IMAGE];
 
-/// Only releases with `hold` have this route.
-pub(crate) const ROUTE: &str = "GET /api/v1/hold";
+const ROUTE: &str = "GET /api/v1/hold";
 
 /// The default of `cache.folders`, below a node's directory.
 const FOLDERS: &str = "cache/folders";

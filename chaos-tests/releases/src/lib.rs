@@ -29,7 +29,7 @@ pub use scene::ReleaseScene;
 pub enum ReleaseWork {
     /// Upgrades, rollbacks and a mixed cluster.
     Mixed,
-    /// The same with a file and a model of 2 GiB.
+    /// An upgrade with a file and a model of 2 GiB.
     Large,
     /// Writes the release's record into the source tree.
     Record,

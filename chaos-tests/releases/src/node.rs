@@ -33,7 +33,7 @@ pub(crate) struct ReleaseNode {
     pub(crate) piece_size: &'static str,
     /// Whether its configuration names both addresses of the source.
     pub(crate) names_both: bool,
-    /// The entries of `hold`, by name. A release without that key gets none.
+    /// The entries of `hold`, by name.
     pub(crate) hold: Map<String, Value>,
     pub(crate) secret: PathBuf,
     daemon: Option<Daemon>,
@@ -72,8 +72,6 @@ impl ReleaseNode {
     /// Starts `program`, after stopping the previous one, and waits until it is ready.
     pub(crate) async fn start(&mut self, program: &Path) -> Result<()> {
         self.stop().await?;
-        self.program = program.to_owned();
-        let keys = self.run(&["config", "default"]).output().await?;
         let seed = |number| format!("127.0.0.{}:8002", 10 + number);
         let seeds: Vec<String> = self.seeds.iter().map(seed).collect();
         let source = format!("http://{NAMED}");
@@ -85,43 +83,47 @@ impl ReleaseNode {
             "peer": {"listen": self.address(15001)},
             "gossip": {"listen": self.address(8002)},
             "discovery": [{"static": {"addresses": seeds}}],
-            "cache": {"dir": self.directory.join("cache"), "max_size": "16GiB", "min_free": "0%"},
+            "cache": {
+                "dir": self.directory.join("cache"),
+                "max_size": "16GiB",
+                "min_free": "0%",
+                "runtime_blobs": self.directory.join("runtime"),
+                // The records hold what is on disk after a kill.
+                "write_delay": "0s",
+            },
             "piece_size": self.piece_size,
             "registry_mirror": {"remote": source},
             "registries": {NAMED: {"insecure_http": true}},
+            "endpoints": {"hf": source, "pypi": source},
+            "rules": [
+                {"regex": "blobs/sha256"},
+                {"regex": "/filtered/", "filter": "Expires&Signature"},
+                {"regex": "/ruled/"},
+            ],
+            "hold": self.hold,
         });
         if self.names_both {
             let other = format!("{UNNAMED_HOST}:{PORT}");
             config["registries"][other] = json!({"insecure_http": true});
         }
-        // A release refuses keys that it does not know.
-        if keys.contains("runtime_blobs:") {
-            config["cache"]["runtime_blobs"] = json!(self.directory.join("runtime"));
-        }
-        // The records hold what is on disk after a kill.
-        if keys.contains("write_delay:") {
-            config["cache"]["write_delay"] = json!("0s");
-        }
-        if keys.contains("endpoints:") {
-            config["endpoints"] = json!({"hf": source, "pypi": source});
-        }
-        if keys.contains("filter:") {
-            config["rules"] = json!([
-                {"regex": "blobs/sha256"},
-                {"regex": "/filtered/", "filter": "Expires&Signature"},
-                {"regex": "/ruled/"},
-            ]);
-        }
-        if keys.contains("\nhold:") {
-            config["hold"] = json!(self.hold);
-        }
         fs::write(&self.config, config.to_string())?;
-        let agent = self.run(&["agent", "--config"]).arg(&self.config);
-        let log = self.directory.with_extension("log");
-        self.daemon = Some(Daemon::start("the agent", agent, &log)?);
+        self.spawn(program)?;
         let is_ready = || async { matches!(self.admin("GET /readyz", "").await, Ok((200, _))) };
         let ready = wait_for("a ready agent", PATIENCE, is_ready).await;
         ready.with_context(|| self.log())
+    }
+
+    /// Starts `program`. Returns the running agent, if there is one, which hands over to it.
+    pub(crate) fn spawn(&mut self, program: &Path) -> Result<Option<Daemon>> {
+        self.program = program.to_owned();
+        // The directory is outside the cache, so that no record has its socket.
+        let meeting = self.directory.with_extension("handover");
+        fs::create_dir_all(&meeting)?;
+        let agent = self.run(&["agent", "--take-over", "--handover-dir"]);
+        let agent = agent.arg(meeting).arg("--config");
+        let log = self.directory.with_extension("log");
+        let daemon = Daemon::start("the agent", agent.arg(&self.config), &log)?;
+        Ok(self.daemon.replace(daemon))
     }
 
     pub(crate) async fn stop(&mut self) -> Result<()> {
@@ -154,11 +156,6 @@ impl ReleaseNode {
         let headers = [("content-type", "application/json")];
         let response = send(&self.address(15003), line, &headers, json).await?;
         Ok((response.status().as_u16(), text(response).await?))
-    }
-
-    /// Returns whether the running agent has a route such as `GET /livez`.
-    pub(crate) async fn has_route(&self, line: &str) -> Result<bool> {
-        Ok(self.admin(line, "").await?.0 == 200)
     }
 
     /// Returns a metric, or `None` if the agent does not answer.

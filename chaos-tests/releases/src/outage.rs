@@ -15,10 +15,6 @@ const KEYS: &str = "cache/keys";
 /// The start of that file: a tag byte and the node's own key. Each start encrypts the rest anew.
 const OWN_KEY_BYTES: usize = 1 + 32;
 
-pub(crate) fn has_keys(node: &ReleaseNode) -> bool {
-    node.directory.join(KEYS).exists()
-}
-
 /// Returns the key with which the node signs its tokens.
 pub(crate) fn own_key(node: &ReleaseNode) -> Result<Vec<u8>> {
     let mut bytes = fs::read(node.directory.join(KEYS))?;

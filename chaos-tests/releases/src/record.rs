@@ -3,12 +3,15 @@
 //! | file | content |
 //! |---|---|
 //! | `surface.txt` | commands, flags, keys, routes, JSON fields and metrics |
-//! | `values.yaml` | the chart's values, if the release has a chart |
+//! | `values.yaml` | the chart's values |
 //! | `files.txt` | the packed files of one node: its cache, and those of `node configure` |
 //! | `cached.txt` | the kinds of content in that cache |
+//!
+//! Only the latest release keeps the first two.
 
 use std::collections::BTreeSet;
 use std::fs;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering;
 
@@ -35,6 +38,10 @@ const PARTIAL: &str = "partial layer";
 const BORROWED: &str = "layer of the container runtime";
 const KEPT: &str = "kept image";
 const MIDSTATES: &str = "layer with midstates";
+const SKIMMED: &str = "layer of which a short range was read";
+
+/// The length of [`LARGE`].
+const LARGE_BYTES: u64 = 1025 << 20;
 
 /// The pieces of [`PARTIAL`] have 256 KiB. Its source stalls after three of four.
 const PARTIAL_BYTES: u64 = 1 << 20;
@@ -42,11 +49,15 @@ const PARTIAL_BYTES: u64 = 1 << 20;
 /// The length of [`MIDSTATES`], which has four such pieces.
 const MIDSTATES_BYTES: u64 = 1 << 20;
 
+/// The length of [`SKIMMED`], and the range that is read.
+const SKIMMED_BYTES: u64 = 4 << 20;
+const SKIMMED_RANGE: Range<u64> = 300_000..301_000;
+
 /// The length of a journal with the proofs of three pieces, and of four. Midstates follow them.
 const PARTIAL_JOURNAL_BYTES: u64 = 32 + 3 * 164;
 const WHOLE_JOURNAL_BYTES: u64 = 32 + 4 * 164;
 
-/// Earlier releases request samples of a cached blob from an unnamed registry, up to this share.
+/// An agent requests samples of a cached blob from an unnamed registry, up to this share.
 const SAMPLES_MAX: f64 = 0.5;
 
 fn root() -> PathBuf {
@@ -55,9 +66,10 @@ fn root() -> PathBuf {
 
 fn add(scene: &ReleaseScene, kind: &str) -> Result<SampleContent> {
     match kind {
-        LARGE => SampleContent::add(&scene.source, RULE, kind, 1025 << 20),
+        LARGE => SampleContent::add(&scene.source, RULE, kind, LARGE_BYTES),
         PARTIAL => SampleContent::add(&scene.source, IMAGE, kind, PARTIAL_BYTES),
         MIDSTATES => SampleContent::add(&scene.source, IMAGE, kind, MIDSTATES_BYTES),
+        SKIMMED => SampleContent::add(&scene.source, IMAGE, kind, SKIMMED_BYTES),
         hold::FOLDER | hold::IMAGE => hold::add(scene, kind),
         UNNAMED_IMAGE => SampleContent::add(&scene.source, kind, "", 2 << 20),
         BORROWED | KEPT => SampleContent::add(&scene.source, IMAGE, kind, SMALL_BYTES),
@@ -80,9 +92,8 @@ pub(crate) async fn write(scene: &ReleaseScene, program: &Path) -> Result<String
     fs::write(folder.join("surface.txt"), lines)?;
     fs::write(folder.join("files.txt"), tree::pack(&node.directory)?)?;
     fs::write(folder.join("cached.txt"), cached.join("\n") + "\n")?;
-    if let Ok(values) = git(&["show", &format!("{commit}:{VALUES}")]).output().await {
-        fs::write(folder.join("values.yaml"), values)?;
-    }
+    let values = git(&["show", &format!("{commit}:{VALUES}")]);
+    fs::write(folder.join("values.yaml"), values.output().await?)?;
     Ok(format!("wrote {RECORDS}/{commit}"))
 }
 
@@ -92,58 +103,40 @@ pub(crate) async fn fill(
     node: &mut ReleaseNode,
     program: &Path,
 ) -> Result<Vec<&'static str>> {
-    let mut cached = Vec::new();
     let borrowed = add(scene, BORROWED)?.bytes;
     let runtime = node.directory.join("runtime/sha256");
     let file = runtime.join(borrowed.digest().hex());
     let bytes: Vec<_> = borrowed.chunks(0..borrowed.length).collect();
     fs::write(&file, bytes.concat())?;
     node.start(program).await?;
-    if fs::read_to_string(&node.config)?.contains("runtime_blobs") {
-        node.wait_for_metric("darter_runtime_blobs", 1).await?;
-        cached.push(BORROWED);
-    } else {
-        fs::remove_file(file)?;
-    }
-    for kind in KINDS {
-        // A release fails for a kind that it lacks, or passes it through.
-        let content = add(scene, kind)?;
-        if content.cost(node).await.is_ok() && content.cost(node).await? < SAMPLES_MAX {
-            cached.push(kind);
-        }
+    node.wait_for_metric("darter_runtime_blobs", 1).await?;
+    for kind in KINDS.into_iter().chain([PRIVATE_IMAGE]) {
+        add(scene, kind)?.cost(node).await?;
     }
     let kept = format!("{NAMED}/{}:1", add(scene, KEPT)?.name);
     let keep = node.command(&["preheat", "--keep", "1", &kept]);
-    if keep.finish().await?.code == 0 {
-        cached.push(KEPT);
-    }
-    if outage::has_keys(node) {
-        add(scene, PRIVATE_IMAGE)?.cost(node).await?;
-        cached.push(PRIVATE_IMAGE);
-    }
+    keep.output().await?;
     let layer = add(scene, MIDSTATES)?;
     layer.cost(node).await?;
-    if node.has_route(hold::ROUTE).await? {
-        for kind in hold::KINDS {
-            hold::declare(scene, node, kind)?;
-        }
-        node.start(program).await?;
-        for kind in hold::KINDS {
-            hold::wait_until_ready(node, kind).await?;
-            cached.push(kind);
-        }
-    }
-    if cached.contains(&RULE) {
-        // The largest pieces make the shortest journal.
-        node.piece_size = "16MiB";
-        node.start(program).await?;
-        add(scene, LARGE)?.cost(node).await?;
-        node.piece_size = "auto";
-        cached.push(LARGE);
+    add(scene, SKIMMED)?
+        .fetch_range(node, SKIMMED_RANGE)
+        .await?;
+    for kind in hold::KINDS {
+        hold::declare(scene, node, kind)?;
     }
     node.start(program).await?;
+    for kind in hold::KINDS {
+        hold::wait_until_ready(node, kind).await?;
+    }
+    // The largest pieces make the shortest journal.
+    node.piece_size = "16MiB";
+    node.start(program).await?;
+    add(scene, LARGE)?.cost(node).await?;
+    node.piece_size = "auto";
+    node.start(program).await?;
     interrupt(scene, node).await?;
-    cached.push(PARTIAL);
+    let others = [BORROWED, KEPT, PRIVATE_IMAGE, SKIMMED, LARGE, PARTIAL];
+    let mut cached = [&KINDS[..], &hold::KINDS, &others].concat();
     // Only some processors compute midstates.
     if has_midstates(node, &layer)? {
         cached.push(MIDSTATES);
@@ -200,14 +193,16 @@ pub(crate) async fn fetched_again(
                 content.bytes.take_copies() == 0.0
             }
             PARTIAL => content.cost(node).await? <= 0.25,
+            // The stored piece serves the same range, or else shortens the whole download.
+            SKIMMED => {
+                content.fetch_range(node, SKIMMED_RANGE).await?;
+                let for_range = content.bytes.take_copies();
+                content.fetch(node).await?;
+                for_range == 0.0 || for_range + content.bytes.take_copies() < 1.0
+            }
             UNNAMED_IMAGE => content.cost(node).await? < SAMPLES_MAX,
             hold::FOLDER | hold::IMAGE => hold::is_whole(node, kind, &content).await?,
-            KEPT => {
-                let (_, listing) = node.admin("GET /api/v1/images", "").await?;
-                let listing: Value = serde_json::from_str(&listing)?;
-                let mut images = listing["images"].as_array().into_iter().flatten();
-                images.any(|image| image["kept"] == 1) && content.cost(node).await? == 0.0
-            }
+            KEPT => keeper_count(node).await? == 1 && content.cost(node).await? == 0.0,
             _ => content.cost(node).await? == 0.0,
         };
         if !is_cached {
@@ -215,6 +210,15 @@ pub(crate) async fn fetched_again(
         }
     }
     Ok(again)
+}
+
+/// Returns the most nodes that keep one image.
+pub(crate) async fn keeper_count(node: &ReleaseNode) -> Result<u64> {
+    let (_, listing) = node.admin("GET /api/v1/images", "").await?;
+    let listing: Value = serde_json::from_str(&listing)?;
+    let images = listing["images"].as_array().into_iter().flatten();
+    let counts = images.filter_map(|image| image["kept"].as_u64());
+    Ok(counts.max().unwrap_or(0))
 }
 
 /// The record of one release.
@@ -250,17 +254,16 @@ impl ReleaseRecord {
     pub fn facts(&self) -> Result<BTreeSet<String>> {
         let text = fs::read_to_string(self.folder.join("surface.txt"))?;
         let mut facts: BTreeSet<String> = text.lines().map(str::to_owned).collect();
-        if let Ok(values) = fs::read_to_string(self.folder.join("values.yaml")) {
-            facts.extend(surface::settings("value", &values)?);
-        }
+        let values = fs::read_to_string(self.folder.join("values.yaml"))?;
+        facts.extend(surface::settings("value", &values)?);
         Ok(facts)
     }
 
     /// Runs `program` on the release's files. Returns the kinds of content that it fetches again.
     ///
     /// # Errors
-    /// Fails if the program loses or sets aside a file, forgets the saved members, a held entry or
-    /// what an outage needs, or cannot undo `node configure`.
+    /// Fails if the program loses or sets aside a file, forgets the saved members, its history, a
+    /// held entry or what an outage needs, or cannot undo `node configure`.
     pub async fn open(&self, scene: &ReleaseScene, program: &Path) -> Result<Vec<String>> {
         let mut node = ReleaseNode::new(scene, 1, &[])?;
         let packed = fs::read_to_string(self.folder.join("files.txt"))?;
@@ -270,6 +273,7 @@ impl ReleaseRecord {
         let cached = Vec::from_iter(cached.lines());
         let held = hold::StoredEntries::declare(scene, &mut node, &cached)?;
         let own_key = outage::own_key(&node).ok();
+        let has_history = node.directory.join("cache/history").exists();
         // Only the saved members lead to this node.
         let mut other = ReleaseNode::new(scene, 2, &[])?;
         tokio::try_join!(other.start(program), node.start(program))?;
@@ -283,6 +287,9 @@ impl ReleaseRecord {
             node.log()
         );
         configure::check_adopted(&node).await?;
+        if has_history {
+            check_history(scene, &node).await?;
+        }
         held.check(&node).await?;
         let again = fetched_again(scene, &node, &cached).await?;
         // A peer gets the midstates with the pieces, and a held file from its folder.
@@ -315,6 +322,20 @@ impl ReleaseRecord {
         }
         Ok(again)
     }
+}
+
+/// Fails unless the running agent reports what [`fill`] has pulled.
+pub(crate) async fn check_history(scene: &ReleaseScene, node: &ReleaseNode) -> Result<()> {
+    let layer = add(scene, IMAGE)?.bytes.digest().hex();
+    let (_, pulls) = node.admin("GET /api/v1/pulls", "").await?;
+    ensure!(pulls.contains(&layer), "a pull is forgotten: {pulls}");
+    let (_, sources) = node.admin("GET /api/v1/sources", "").await?;
+    let fetched = serde_json::from_str::<Value>(&sources)?["registry_bytes"].as_u64();
+    ensure!(
+        fetched > Some(LARGE_BYTES),
+        "traffic is forgotten: {sources}"
+    );
+    Ok(())
 }
 
 fn read_journals(directory: &Path) -> Result<Vec<Vec<u8>>> {

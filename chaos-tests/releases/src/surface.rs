@@ -16,8 +16,7 @@ use super::scene::ReleaseScene;
 use super::source::NAMED;
 use chaos_support::command::{Invocation, wait_for};
 
-/// The routes of all releases, since a program cannot list its own. Add each new one before
-/// recording a release.
+/// A program cannot list its own routes. Add each new one before recording a release.
 const ROUTES: [&str; 36] = [
     "GET /",
     "GET /_ping",
@@ -83,12 +82,10 @@ pub(crate) type SurfaceFacts = BTreeSet<String>;
 pub(crate) async fn of(scene: &ReleaseScene, program: &Path) -> Result<SurfaceFacts> {
     let mut facts = SurfaceFacts::new();
     commands(program, "darter", &mut facts).await?;
-    if facts.contains("command darter get") {
-        let dfget = scene.directory.join("dfget");
-        symlink(program, &dfget)?;
-        commands(&dfget, "dfget", &mut facts).await?;
-        fs::remove_file(dfget)?;
-    }
+    let dfget = scene.directory.join("dfget");
+    symlink(program, &dfget)?;
+    commands(&dfget, "dfget", &mut facts).await?;
+    fs::remove_file(dfget)?;
     let defaults = Invocation::new(program).args(["config", "default"]);
     facts.extend(settings("key", &defaults.output().await?)?);
     nested_keys(scene, program, &mut facts).await?;
@@ -198,10 +195,8 @@ async fn running(scene: &ReleaseScene, program: &Path, facts: &mut SurfaceFacts)
         node.wait_for_metric("darter_members", 2).await?;
         image.cost(node).await?;
     }
-    if node.has_route(hold::ROUTE).await? {
-        for node in [&other, &node] {
-            hold::wait_until_ready(node, hold::IMAGE).await?;
-        }
+    for node in [&other, &node] {
+        hold::wait_until_ready(node, hold::IMAGE).await?;
     }
     let digest = image.bytes.digest().to_string();
     let answer = async |line: &str| node.admin(line, "").await.unwrap_or_default().1;
@@ -236,12 +231,10 @@ async fn running(scene: &ReleaseScene, program: &Path, facts: &mut SurfaceFacts)
         add_fields(&format!("darter {query} --json"), &printed, facts);
     }
     facts.extend(metrics(&answer("GET /metrics").await));
-    if node.has_route(OUTAGES).await? {
-        // One of the routes has made the agent forget the tag.
-        image.fetch(&node).await?;
-        scene.source.while_down(image.fetch(&node)).await?;
-        add_response(OUTAGES, &node.admin(OUTAGES, "").await?, facts);
-    }
+    // One of the routes has made the agent forget the tag.
+    image.fetch(&node).await?;
+    scene.source.while_down(image.fetch(&node)).await?;
+    add_response(OUTAGES, &node.admin(OUTAGES, "").await?, facts);
     let removal = format!("DELETE /api/v1/tasks/{digest}");
     let removed = node.admin(&removal, "").await?;
     add_response("DELETE /api/v1/tasks/{digest}", &removed, facts);
@@ -269,6 +262,8 @@ fn add_fields(subject: &str, json: &str, facts: &mut SurfaceFacts) {
                 pending.extend(items.iter().map(|item| (format!("{path}[]"), item)));
                 "array"
             }
+            // Which waits a pull has met depends on timing.
+            Value::Object(_) if path.ends_with(".waited_ms") => "object",
             Value::Object(fields) => {
                 for (key, field) in fields {
                     let key = if key.contains(['.', ':']) { "*" } else { key };

@@ -1,5 +1,6 @@
-//! Earlier releases beside today's program. [`chaos_releases`] does the work.
+//! The latest release beside today's program. [`chaos_releases`] does the work.
 
+use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
@@ -7,27 +8,22 @@ use anyhow::{Context as _, Result};
 use crate::lab::world::World;
 use chaos_support::command::{Invocation, absolute};
 
-/// The variable with the paths of the earlier programs, separated by colons.
-const PROGRAMS: &str = "EARLIER";
-
 const DEADLINE: Duration = Duration::from_secs(850);
 
-/// Does `work` with each earlier program, in a network that has only loopback.
+/// Does `work` in a network that has only loopback.
 pub(super) async fn run(world: &mut World, work: &str) -> Result<String> {
-    let mut lines = String::new();
-    for program in programs()?.split(':') {
-        let inside = Invocation::new("unshare")
-            .args(["--net", "--pid", "--kill-child"])
-            .arg(std::env::current_exe()?)
-            .args(["earlier-release", work])
-            .arg(world.directory("releases")?)
-            .args([&world.darter, &absolute(program)?]);
-        let found = inside.within(DEADLINE).output().await?;
-        lines += &format!("\n  {program}: {}", found.trim_end());
-    }
-    Ok(lines)
+    let inside = Invocation::new("unshare")
+        .args(["--net", "--pid", "--kill-child"])
+        .arg(std::env::current_exe()?)
+        .args(["earlier-release", work])
+        .arg(world.directory("releases")?)
+        .args([&world.darter, &program()?]);
+    let found = inside.within(DEADLINE).output().await?;
+    Ok(found.trim_end().to_owned())
 }
 
-pub(super) fn programs() -> Result<String> {
-    std::env::var(PROGRAMS).with_context(|| format!("set {PROGRAMS}=PROGRAM[:PROGRAM...]"))
+/// Returns the program of the latest release.
+pub(super) fn program() -> Result<PathBuf> {
+    let path = std::env::var("EARLIER").context("set EARLIER=PROGRAM")?;
+    Ok(absolute(&path)?)
 }

@@ -91,13 +91,13 @@ pub(super) async fn year(world: &mut World) -> Result<String> {
     .await
 }
 
-/// Upgrades the package of the newest earlier release to today's, and goes back.
+/// Upgrades the package of the latest release to today's, and goes back.
 pub(super) async fn way_back(world: &mut World) -> Result<String> {
-    let programs = releases::programs()?;
+    let program = releases::program()?;
     let servers = Servers::start(world).await?;
     servers.call(world, "package today").await?;
     let earlier = call_on(world, &servers.registry.host, "package earlier")?;
-    let commit = earlier.args(programs.split(':')).output().await?;
+    let commit = earlier.arg(program).output().await?;
     Systemd::on_hosts(world, &["h1"], async |world, hosts| {
         let host = &hosts[0];
         host.call("operator set_up earlier").await?;

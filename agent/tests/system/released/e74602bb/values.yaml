@@ -1,6 +1,6 @@
 # The agent's image. Each release includes one, and deploy/image builds one.
 image:
-  repository: ""                # required, as in registry.example.org/darter
+  repository: ""                # required, as in registry.example.org/darter-agent
   tag: ""                       # defaults to the chart's appVersion
   digest: ""                    # sha256:..., used instead of the tag
   pullPolicy: IfNotPresent
@@ -31,6 +31,14 @@ env: []
 # /etc/pki/ca-trust/extracted/pem/tls-ca-bundle.pem.
 nodeCAs: ""
 
+# The path of the resolver configuration on the nodes. The agents resolve registries with it, and
+# only Services with the cluster's DNS. "" mounts nothing, and the agents cannot resolve Services.
+nodeResolvConf: /etc/resolv.conf
+
+# The path of the nodes' mount table, mounted read-only. The agents read there which revisions of a
+# held model pods use, and delete the others. "" mounts nothing, and old revisions then stay.
+nodeMountTable: /proc/1/mountinfo
+
 # Configures each node's containerd to pull through the agent, for the registries in
 # config.registries and config.repositories, or for all if those name none. An init container writes
 # to the node's /etc and /var, and uninstalling reverts that. true selects the runtime that runs the
@@ -42,6 +50,15 @@ allRegistries: false
 # port of the agent, between 61000 and 64999, which follows from its name. If you name a host,
 # also name each HOST:PORT in use there, or its pulls fail.
 crio: false
+# Whether the chart has the hooks that revert the nodes' files. auto has them with Helm and Flux, and
+# not with `helm template`, because `kubectl apply` would run them at once. Set true for Argo CD.
+cleanup: auto
+
+# Lets the agents run the kubelet's image credential provider: eks, gke or aks. On other platforms,
+# give the paths in the kubelet's two flags, as {config: PATH, binDir: PATH}. hold and preheats then
+# need no Secret. In an outage, every client on a node's loopback gets the private images that the
+# nodes' identity could read. Read "Cloud registries" in docs/registries.md first.
+credentialProvider: null
 
 # The key of a taint that new nodes start with. Each agent removes it from its node once it is
 # ready, so the node's first images come from peers. Grants permission to patch nodes. README.md
@@ -68,6 +85,17 @@ unpack: false
 # only the model hub, the Python index and named S3 stores, with each client's own credentials.
 models: false
 
+# Images, models and files that nodes hold, by name (docs/hold.md). Changing this replaces no pod.
+# Grants permission to read nodes, and the Secrets that the entries name.
+hold: {}
+#  llama:
+#    source: hf://org/model     # or an image, or a file's URL
+#    include: ["*.json", "*.safetensors"]   # patterns as for `hf download`; defaults to all files
+#    exclude: ["original/*"]
+#    nodes: gpu=a100            # labels; defaults to all nodes
+#    secret: hf                 # in this namespace, with the key token, or an image pull Secret
+#    namespaces: [serving]      # each gets the folder as the read-only claim darter-llama
+
 docker:
   # A Secret with ca.crt and ca.key: see "Nodes with docker" in deploy/kustomize/README.md.
   ca: ""
@@ -93,7 +121,7 @@ seedStorage:                    # per seed; Kubernetes does not allow changing i
   className: ""                 # defaults to the cluster's default class
 
 # Creates a PodMonitor for the Prometheus operator, and opens the admin port on the address of each
-# node and seed. Metrics need no token; everything else needs the one in config.admin.token_file.
+# node and seed. Metrics need no token. Other hosts get the rest only with config.admin.token_file.
 podMonitor: false
 monitor:                        # settings of the PodMonitor
   labels: {}                    # labels that Prometheus selects: {release: kube-prometheus-stack}
@@ -112,7 +140,10 @@ dashboard:                      # a ConfigMap for Grafana's sidecar
 resources:                      # also for seeds
   requests: {cpu: 100m, memory: 64Mi}
   limits: {memory: 2Gi}         # 1.2 GiB are for cache.write_buffer; a CPU limit would slow pulls down
-priorityClassName: system-node-critical
+# The chart creates the class darter. Its pods get the next free room on a node, and evict no other
+# pod. A class that preempts, such as system-node-critical, gets an agent onto a full node at once.
+# Seeds, and pods that start beside the old one, do not take another class.
+priorityClassName: darter
 nodeSelector: {kubernetes.io/os: linux}
 tolerations: [{operator: Exists}]
 affinity:
@@ -120,15 +151,19 @@ affinity:
     requiredDuringSchedulingIgnoredDuringExecution:
       nodeSelectorTerms:        # kubectl label node NODE darter-agent=off
         - matchExpressions: [{key: darter-agent, operator: NotIn, values: ["off"]}]
-updateStrategy:
-  type: RollingUpdate
-  rollingUpdate: {maxUnavailable: 10%}
+# By default, the old pod stops first, on a fifth of the nodes at a time. With models or docker, the
+# new pod starts beside the old one and takes over, on a tenth of the nodes at a time. To choose the
+# order and the pace yourself, set rollingUpdate.maxUnavailable or rollingUpdate.maxSurge. See
+# "Upgrading" in README.md.
+updateStrategy: {type: RollingUpdate}
+minReadySeconds: 75             # how long a new agent must run before the rollout goes on
+takeOverSeconds: 10             # with maxSurge, the least time that the old pod stays
 labels: {}                      # for all objects
 podLabels: {}                   # also for seeds
 podAnnotations: {}              # also for seeds
 
-# The time that a pod has to stop. Allow 15 s more than config.drain (60s by default in this chart),
-# during which clients finish their downloads.
-gracePeriodSeconds: 75
+# The time that a pod has to stop. Clients may finish their downloads for config.drain, which
+# defaults to 15 s less.
+gracePeriodSeconds: 615
 
 selinux: false                  # set to true for nodes that enforce SELinux
