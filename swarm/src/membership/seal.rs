@@ -57,7 +57,8 @@ const CHALLENGE_INTERVAL: Duration = Duration::from_millis(100);
 /// longer would be of no use.
 const PENDING_TIMEOUT: Duration = Duration::from_secs(3);
 
-const VERSION: u8 = 1;
+/// The version of all protocols between members. Agents of two versions form two clusters.
+const VERSION: u8 = 2;
 const HEADER_BYTES: usize = 1 + 1 + 4 + SALT_BYTES + 8;
 const SALT_BYTES: usize = 16;
 const CHALLENGE_NONCE_BYTES: usize = 16;
@@ -66,9 +67,12 @@ const TAG_BYTES: usize = 16;
 /// The reason for dropping a datagram. Its content is ignored, and the sender need not be notified.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum DropReason {
-    /// The size, version or kind is invalid, or the body does not match the kind.
+    /// The size or kind is invalid, or the body does not match the kind.
     #[error("malformed")]
     Malformed,
+    /// The datagram names one of our secrets, but another version of the protocols.
+    #[error("of another version")]
+    OtherVersion,
     /// The datagram names a secret that is not in the key ring. That secret belongs to another
     /// cluster or was rotated out.
     #[error("sealed under the unknown key {:08x}", u32::from_be_bytes(.0.0))]
@@ -152,10 +156,10 @@ impl DatagramHeader {
             return None;
         }
         let (header, sealed) = datagram.split_first_chunk::<HEADER_BYTES>()?;
-        let kind = match (header[0], header[1]) {
-            (VERSION, 1) => DatagramKind::Data,
-            (VERSION, 2) => DatagramKind::Challenge,
-            (VERSION, 3) => DatagramKind::Answer,
+        let kind = match header[1] {
+            1 => DatagramKind::Data,
+            2 => DatagramKind::Challenge,
+            3 => DatagramKind::Answer,
             _ => return None,
         };
         let sender = SenderKeyId {
@@ -296,6 +300,13 @@ impl Opener {
         let Some((header, sealed)) = DatagramHeader::parse(datagram) else {
             return UnsealOutcome::Drop(DropReason::Malformed);
         };
+        if datagram[0] != VERSION {
+            let SenderKeyId { key_id, salt } = header.sender;
+            return UnsealOutcome::Drop(match self.keys.datagram_key(key_id, &salt) {
+                Some(_) => DropReason::OtherVersion,
+                None => DropReason::Malformed,
+            });
+        }
         // This node's own datagram has been reflected back to it.
         if header.sender == sealer.sender {
             return UnsealOutcome::Drop(DropReason::Replayed);

@@ -154,6 +154,7 @@ impl Gossip {
                 since,
                 &self.bootstrap_addresses,
                 self.roster.borrow().me.gossip_address,
+                *self.state.other_version_at.borrow(),
             )
         })
     }

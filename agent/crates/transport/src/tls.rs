@@ -24,7 +24,7 @@ use rustls_pki_types::{CertificateDer, ServerName, UnixTime, alg_id};
 use super::identity::{self, CertificateRefusal, CertifyError, TlsCredentials};
 
 /// The protocol and its version. Incompatible agents fail at the handshake.
-pub(super) const ALPN: &[u8] = b"darter/1";
+pub(super) const ALPN: &[u8] = b"darter/2";
 
 /// Builds the TLS configurations of one agent. Any failure to build one is reported as a
 /// `CertifyError`, like a failure to create the agent's certificate.

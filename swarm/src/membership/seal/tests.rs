@@ -229,7 +229,13 @@ fn other_clusters_and_forgeries_are_told_apart() {
         "a reflection"
     );
     let mut version = own.clone();
-    version[0] = 2;
+    version[0] = VERSION - 1;
+    assert_eq!(
+        b.open(&version),
+        UnsealOutcome::Drop(DropReason::OtherVersion)
+    );
+    // Without one of our key IDs, it may be any program's datagram.
+    version[2] ^= 1;
     assert_eq!(b.open(&version), UnsealOutcome::Drop(DropReason::Malformed));
     assert_eq!(
         b.open(&own[..OVERHEAD_BYTES - 1]),

@@ -75,6 +75,8 @@ pub(super) struct GossipState {
     pub(super) holdings: watch::Sender<Holdings>,
     /// The time since which this node has known no peer. `None` while it knows one.
     pub(super) alone_since: watch::Sender<Option<Instant>>,
+    /// When gossip last came from an agent with another version of the protocols.
+    pub(super) other_version_at: watch::Sender<Option<Instant>>,
     /// The members whose latest gossip came over TCP.
     pub(super) members_over_tcp: watch::Sender<BTreeSet<NodeId>>,
 }
@@ -383,13 +385,18 @@ impl GossipLoop {
     fn record_drop(&mut self, from: SocketAddr, reason: DropReason, now: Instant) {
         tracing::trace!(%from, %reason, "a gossip datagram was dropped");
         self.metrics.record_datagram_dropped(match reason {
-            DropReason::Malformed => metrics::DatagramDropReason::Malformed,
+            DropReason::Malformed | DropReason::OtherVersion => {
+                metrics::DatagramDropReason::Malformed
+            }
             DropReason::OtherCluster(_) => metrics::DatagramDropReason::OtherCluster,
             DropReason::Forged => metrics::DatagramDropReason::Forged,
             DropReason::Replayed => metrics::DatagramDropReason::Replayed,
             // The limit is, for example, the one on the number of members.
             DropReason::LimitReached => metrics::DatagramDropReason::Full,
         });
+        if reason == DropReason::OtherVersion {
+            self.state.other_version_at.send_replace(Some(now));
+        }
         if let DropReason::OtherCluster(_) = reason {
             self.other_cluster_datagram_count += 1;
             if now >= self.other_cluster_log_due_at {
@@ -544,7 +551,13 @@ impl GossipLoop {
         };
         self.choose_advertised_address();
         let own_address = self.membership.me().gossip_address;
-        let alone = AloneStatus::new(since, &self.bootstrap_addresses, own_address);
+        let other_version_at = *self.state.other_version_at.borrow();
+        let alone = AloneStatus::new(
+            since,
+            &self.bootstrap_addresses,
+            own_address,
+            other_version_at,
+        );
         let should_warn = alone.expects_members();
         if should_warn {
             tracing::warn!("{alone}");

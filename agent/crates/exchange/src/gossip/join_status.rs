@@ -32,17 +32,25 @@ pub struct AloneStatus {
     pub empty_sources: Vec<String>,
     /// The gossip address that this node advertises.
     pub advertised: SocketAddr,
+    /// Whether agents with another version of the protocols have sent gossip since then.
+    pub hears_other_version: bool,
 }
 
 impl AloneStatus {
     /// Creates the status from the results of discovery. In that crate, *seeds* are bootstrap
     /// addresses, and a *silent* source is one that yields no address.
-    pub(super) fn new(since: Instant, seeds: &Seeds, advertised: SocketAddr) -> Self {
+    pub(super) fn new(
+        since: Instant,
+        seeds: &Seeds,
+        advertised: SocketAddr,
+        other_version_at: Option<Instant>,
+    ) -> Self {
         Self {
             since,
             bootstrap_addresses: seeds.addresses(),
             empty_sources: seeds.silent(),
             advertised,
+            hears_other_version: other_version_at >= Some(since),
         }
     }
 
@@ -56,6 +64,12 @@ impl AloneStatus {
 
 impl fmt::Display for AloneStatus {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if self.hears_other_version {
+            return f.write_str(
+                "the other agents run a release with another protocol; this node pulls without \
+                 peers until they run the same release",
+            );
+        }
         if self.bootstrap_addresses.is_empty() {
             f.write_str("no other member is known")?;
         } else {
@@ -249,6 +263,7 @@ mod tests {
             bootstrap_addresses: addresses(2),
             empty_sources: Vec::new(),
             advertised: ([10, 0, 2, 15], 8002).into(),
+            hears_other_version: false,
         };
         let text = alone.to_string();
         let prefix = "no member has answered: asked 10.78.0.1:8002, 10.78.0.2:8002; this node \

@@ -156,6 +156,27 @@ async fn foreign_cluster_is_counted_and_ignored() {
     assert!(stranger.gossip.roster().borrow().other_members.is_empty());
 }
 
+#[tokio::test(start_paused = true)]
+async fn another_version_is_not_taken_for_another_secret() {
+    tokio::spawn(darter_testing::bound_jumps());
+    let node = start("lab", 1, BTreeSet::new());
+    let keys = ClusterKeys::new("lab", &[[1; 32]]).unwrap();
+    let mut sealer = darter_swarm::membership::seal::Sealer::new(&keys, [7; 16]).unwrap();
+    let mut datagram = sealer.seal(b"x").unwrap();
+    datagram[0] -= 1;
+    let socket = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
+    socket.send_to(&datagram, node.gossip.local_addr()).unwrap();
+    let status = || node.gossip.alone_status().unwrap().to_string();
+    let waiting = async {
+        while !status().contains("another protocol") {
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+    };
+    tokio::time::timeout(TEST_TIMEOUT, waiting).await.unwrap();
+    assert!(!status().contains("secret"), "{}", status());
+    assert_eq!(node.metrics.other_cluster_gossip_at(), None);
+}
+
 fn metrics_label() -> darter_common::metrics::DatagramDropLabel {
     darter_common::metrics::DatagramDropLabel {
         reason: darter_common::metrics::DatagramDropReason::OtherCluster,
