@@ -394,7 +394,7 @@ fn the_cache_is_chowned_to_the_agent_user() {
     // The change of ownership can only be tested as root.
     let us = fs::metadata(&cache).unwrap();
     if us.uid() == 0 {
-        std::os::unix::fs::symlink(&elsewhere, cache.join("link")).unwrap();
+        std::os::unix::fs::symlink(&elsewhere, cache.join("blobs/link")).unwrap();
         assert!(
             Command::new("chown")
                 .args(["-R", "1:1"])

@@ -39,6 +39,7 @@ use rustix::fs::{AtFlags, FileType, FlockOperation, Mode, OFlags, Stat};
 use rustix::io::Errno;
 
 use super::error::StoreError;
+use super::foreign::DirectoryContents;
 
 /// Directories are private: a cached blob is as sensitive as the credentials that it was fetched
 /// with.
@@ -167,6 +168,10 @@ impl CacheDirectory {
                     _ => mkdir_error(path, error),
                 }
             })?;
+        let contents = DirectoryContents::of(path).ok();
+        if let Some(problem) = contents.as_ref().and_then(DirectoryContents::problem) {
+            return Err(unusable_directory(path, problem));
+        }
         let root =
             require_private_dir(rustix::fs::open(path, DIRECTORY_FLAGS, Mode::empty()), path)?;
         match rustix::fs::flock(&root, FlockOperation::NonBlockingLockExclusive) {
@@ -175,7 +180,9 @@ impl CacheDirectory {
             Err(errno) => tracing::debug!(%errno, "the cache directory cannot be locked"),
             Ok(()) => {}
         }
-        remove_access_for_others(&root, path);
+        if contents == Some(DirectoryContents::Own) {
+            remove_access_for_others(&root, path);
+        }
         self.create_subdirs(root.as_fd())?;
         *lock(&self.root) = Some(Arc::new(root));
         Ok(())
@@ -547,8 +554,8 @@ fn require_private_dir(
     let own_uid = rustix::process::geteuid().as_raw();
     if stat.st_uid != own_uid {
         let reason = format!(
-            "belongs to another user ({}, and the agent runs as {own_uid}): chown -R {own_uid} it, \
-             or remove it, since it holds only a cache",
+            "belongs to another user ({}, and the agent runs as {own_uid}): if it has only a \
+             cache, chown -R {own_uid} it",
             stat.st_uid
         );
         return Err(unusable_directory(path, reason));
@@ -603,7 +610,9 @@ pub fn directory_problem(path: &Path) -> Option<String> {
     let path: PathBuf = path.components().collect();
     let stat = rustix::fs::lstat(&path).ok()?;
     if FileType::from_raw_mode(stat.st_mode).is_dir() {
-        writable_by_others(&stat)
+        let contents = DirectoryContents::of(&path).ok();
+        let foreign_files = contents.and_then(|contents| contents.problem());
+        foreign_files.or_else(|| writable_by_others(&stat))
     } else {
         Some(NOT_A_DIRECTORY_MESSAGE.to_owned())
     }

@@ -31,6 +31,7 @@
 //!   *held files*, which the agent writes for the configuration's `hold` list. Both kinds of blob
 //!   are *external*: only their journals are in the cache.
 //! - `pins` keeps blobs from eviction.
+//! - `foreign` recognises a directory that has other programs' files.
 //! - `saved` is the format of the agent's other files in the cache directory.
 //!
 //! `blob` has the handle through which the rest of the agent uses a blob, and `state` is a blob's
@@ -60,6 +61,7 @@ mod directory;
 mod disk_latency;
 mod error;
 mod evict;
+mod foreign;
 mod guarantees;
 mod health;
 mod held_files;
@@ -100,6 +102,7 @@ pub use self::blob::{Blob, BlobGeneration};
 pub use self::buffers::{Buffer, BufferPool};
 pub use self::error::StoreError;
 pub use self::evict::{DiskSpace, RELAY_ALLOWANCE_BYTES};
+pub use self::foreign::DirectoryContents;
 pub use self::guarantees::SignedPieceStatement;
 pub use self::health::CacheHealth;
 pub use self::midstates::PieceMidstates;
@@ -155,7 +158,7 @@ impl Store {
     ///
     /// # Errors
     /// Fails if the directory is in use by another process, belongs to another user, is writable by
-    /// other users, or is a symbolic link.
+    /// other users, is a symbolic link, or has other programs' files and no cache.
     pub fn open(settings: StoreSettings, metrics: Arc<Metrics>) -> Result<Arc<Self>, StoreError> {
         let store = Arc::new_cyclic(|store| {
             let context = StoreContext {

@@ -5,13 +5,15 @@
 //! out of the cache. So each file is addressed by its name in an open directory, and never by a
 //! path.
 
-use std::ffi::CStr;
+use std::ffi::{CStr, OsStr};
 use std::fs::{File, Permissions};
 use std::io;
 use std::os::fd::BorrowedFd;
+use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 
+use darter_store::DirectoryContents;
 use rustix::fs::{AtFlags, Dir, Gid, Mode, OFlags, Uid, chownat, openat, statat};
 use rustix::io::Errno;
 
@@ -26,20 +28,29 @@ pub(super) fn parse_owner(text: &str) -> Result<(u32, u32), String> {
     numbers.ok_or_else(|| "expected two numbers, as in 65532:65532".to_owned())
 }
 
-/// Changes the owner of `directory` and of everything in it, and sets the mode of `directory` to
-/// `CACHE_MODE`. Symbolic links inside `directory` are not followed.
+/// Changes the owner of darter's files in `directory`, and follows no symbolic link among them. If
+/// `directory` has no other files, it gets that owner too, and `CACHE_MODE`.
 pub(super) fn set_cache_owner_and_mode(owner: (u32, u32), directory: &Path) -> io::Result<()> {
+    let contents = DirectoryContents::of(directory)?;
+    if let Some(problem) = contents.problem() {
+        return Err(io::Error::other(format!("it {problem}")));
+    }
     let cache = File::open(directory)?;
     let mut unfinished = vec![Dir::read_from(&cache)?];
-    set_owner(owner, unfinished[0].fd()?, c".")?;
-    while let Some(parent) = unfinished.last_mut() {
+    if contents == DirectoryContents::Own {
+        set_owner(owner, unfinished[0].fd()?, c".")?;
+        cache.set_permissions(Permissions::from_mode(CACHE_MODE))?;
+    }
+    while let [ancestors @ .., parent] = unfinished.as_mut_slice() {
         // A directory that has been removed has no further entries.
         let Some(entry) = parent.next().transpose()? else {
             unfinished.pop();
             continue;
         };
         let name = entry.file_name();
-        if name == c"." || name == c".." {
+        let is_foreign = ancestors.is_empty()
+            && !DirectoryContents::is_own_name(OsStr::from_bytes(name.to_bytes()));
+        if name == c"." || name == c".." || is_foreign {
             continue;
         }
         let parent = parent.fd()?;
@@ -47,7 +58,7 @@ pub(super) fn set_cache_owner_and_mode(owner: (u32, u32), directory: &Path) -> i
         let subdirectory = open_if_directory(parent, name)?;
         unfinished.extend(subdirectory);
     }
-    cache.set_permissions(Permissions::from_mode(CACHE_MODE))
+    Ok(())
 }
 
 /// Changes the owner of the entry `name` of `parent`, unless the entry has that owner already or
@@ -90,7 +101,7 @@ mod tests {
     fn files_may_vanish_while_the_owner_changes() -> io::Result<()> {
         let cache = tempfile::tempdir()?;
         let meta = cache.path().metadata()?;
-        let folder = cache.path().join("a");
+        let folder = cache.path().join("blobs");
         let previous_agent = std::thread::spawn(move || {
             (0..200).try_for_each(|_| {
                 fs::create_dir(&folder)?;
@@ -102,6 +113,33 @@ mod tests {
             set_cache_owner_and_mode((meta.uid(), meta.gid()), cache.path())?;
         }
         assert!(matches!(previous_agent.join(), Ok(Ok(()))));
+        Ok(())
+    }
+
+    #[test]
+    fn the_files_of_other_programs_keep_their_owner() -> io::Result<()> {
+        let disk = tempfile::tempdir()?;
+        let owner_of = |name: &str| disk.path().join(name).metadata().map(|meta| meta.uid());
+        let mode = || disk.path().metadata().map(|meta| meta.mode() & 0o777);
+        let meta = disk.path().metadata()?;
+        // Only root can give a file away.
+        let agent = if meta.uid() == 0 { 65532 } else { meta.uid() };
+        let chown = || set_cache_owner_and_mode((agent, meta.gid()), disk.path());
+        fs::set_permissions(&disk, Permissions::from_mode(0o755))?;
+        fs::create_dir(disk.path().join("lost+found"))?;
+        fs::create_dir(disk.path().join("postgres"))?;
+        assert!(chown().is_err());
+
+        fs::create_dir_all(disk.path().join("partial/sha512"))?;
+        chown()?;
+        assert_eq!(owner_of("partial/sha512")?, agent);
+        assert_eq!([owner_of(".")?, owner_of("postgres")?], [meta.uid(); 2]);
+        assert_eq!(mode()?, 0o755);
+
+        fs::remove_dir(disk.path().join("postgres"))?;
+        chown()?;
+        assert_eq!((owner_of(".")?, mode()?), (agent, CACHE_MODE));
+        assert_eq!(owner_of("lost+found")?, meta.uid());
         Ok(())
     }
 

@@ -31,12 +31,13 @@ async fn the_login_of_a_node_opens_only_its_own_requests() {
     for token_life in [None, Some(Duration::from_secs(60))] {
         let stage = private_stage(token_life).await;
         let node = tempfile::tempdir().unwrap();
+        let cache = tempfile::tempdir().unwrap();
         let registry = stage.registry.address();
         let etc = node.path().join("etc/containerd");
         let config = node.path().join("c");
         fs::create_dir_all(&etc).unwrap();
         let settings = json!({
-            "cache": {"dir": node.path()},
+            "cache": {"dir": cache.path()},
             "secret_file": stage.cluster.directory().join("secret"),
             "registries": {registry.to_string(): {"insecure_http": true}},
         });
@@ -49,7 +50,7 @@ async fn the_login_of_a_node_opens_only_its_own_requests() {
         let mut pod = darter(&["pod", "containerd", "--containerd=system", "--root"]);
         pod.arg(node.path()).arg("--config").arg(&config);
         assert!(pod.output().unwrap().status.success());
-        assert_eq!(text(&node.path().join("node-problems.json")), "[]");
+        assert_eq!(text(&cache.path().join("node-problems.json")), "[]");
         let hosts = text(&etc.join(format!("certs.d/{registry}/hosts.toml")));
         let hosts: toml_edit::DocumentMut = hosts.parse().unwrap();
         let header = hosts["host"]["http://127.0.0.1:65001"]["header"]["Authorization"].as_str();

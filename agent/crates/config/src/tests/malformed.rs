@@ -31,7 +31,7 @@ fn unknown_keys_are_found_at_every_level() {
             "did you mean cert?",
         ),
         (
-            "cache:\n  dir: /var/cache\n  maxsize: 1GiB",
+            "cache:\n  dir: /var/cache/darter\n  maxsize: 1GiB",
             "3:3: cache.maxsize",
             "did you mean max_size?",
         ),

@@ -177,7 +177,8 @@ async fn an_agent_that_reports_no_requests_raises_no_alarm() {
 async fn a_run_for_one_registry_keeps_the_problem_of_another() {
     let node = NodeFixture::new();
     node.write("/etc/cri/containerd.toml", "");
-    node.write("/config.yaml", "cache: {dir: /}");
+    node.write("/config.yaml", "cache: {dir: /cache}");
+    node.write("/cache/epoch", "");
     for name in ["a.example", "b.example", "a.example"] {
         let args = NodeConfigureArgs {
             registries: hosts(&[name]),
@@ -185,7 +186,9 @@ async fn a_run_for_one_registry_keeps_the_problem_of_another() {
         };
         configure(&args).await.unwrap();
     }
-    let problems = problem::load(node.folder.path()).unwrap().problems;
+    let problems = problem::load(&node.folder.path().join("cache"))
+        .unwrap()
+        .problems;
     let texts: Vec<_> = problems.iter().map(ToString::to_string).collect();
     assert_eq!(texts.len(), 2, "{texts:?}");
     assert!(texts[0].contains("for a.example:") && texts[1].contains("for b.example:"));
