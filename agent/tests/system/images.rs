@@ -13,7 +13,7 @@ use http::{Method, StatusCode};
 use serde_json::{Value, json};
 
 use crate::outage::sealed_password;
-use crate::stage::{MIB, Stage, StagePlan, ask, private, published, run};
+use crate::stage::{MIB, Stage, StagePlan, admin, ask, private, published, run};
 use crate::{wait, wire};
 
 /// Starts a registry with the stage's image in every repository. If `status` is not 200, every
@@ -218,6 +218,35 @@ async fn a_rule_keeps_copies_beyond_their_idle_time_and_replaces_a_lost_one() {
     let after = keepers(&stage, 2).await;
     assert!(after.contains(&before[1]), "{before:?}, then {after:?}");
     assert_eq!(stage.registry.stats().blob_bytes(), sent);
+}
+
+#[tokio::test(start_paused = true)]
+async fn nodes_without_room_keep_what_they_have_and_say_what_they_decline() {
+    let overrides = json!({"repositories": {"{registry}/demo/app": {"shared": true}}});
+    let mut stage = Stage::start(StagePlan {
+        agents: 2,
+        layers: vec![2 * MIB],
+        overrides,
+        ..StagePlan::default()
+    })
+    .await;
+    let name = format!("{}/demo/app:latest", stage.registry.address());
+    let keep = async |stage: &Stage, at: usize, copies: &str| {
+        let output = run(stage.agent(at), &["preheat", "--keep", copies, &name]).await;
+        output.status.success()
+    };
+    assert!(keep(&stage, 0, "1").await);
+    let layer = stage.image.layers()[0].digest();
+    stage
+        .restart_all(|it| it["cache"]["min_free"] = json!("99%"))
+        .await;
+    let keeper = keepers(&stage, 1).await[0];
+    assert!(!keep(&stage, keeper, "2").await);
+    let (_, report) = admin(stage.agent(1 - keeper), "/readyz?verbose")
+        .await
+        .unwrap();
+    assert!(report.contains("this node has no room to keep"), "{report}");
+    assert!(published(stage.agent(keeper), &layer).exists());
 }
 
 #[tokio::test(start_paused = true)]

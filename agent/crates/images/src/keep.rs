@@ -55,6 +55,10 @@ const FETCH_ATTEMPTS: usize = 10;
 /// How long members may take to accept a release.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// How long a node reports that it has declined an order. An order that is still in force comes
+/// again in each round.
+const DECLINED_REPORT_TTL: Duration = ROUND_INTERVAL.saturating_mul(2);
+
 /// The reason an image is not kept as ordered.
 #[derive(Debug, thiserror::Error)]
 pub enum KeepError {
@@ -112,6 +116,8 @@ pub(crate) struct Keeper {
     ledger: tokio::sync::Mutex<KeepLedger>,
     /// The message about an order that has too few keepers, if there is such an order.
     too_few_keepers_message: Mutex<Option<String>>,
+    /// The image of the last order for which this node had no room, and the time of that order.
+    last_declined: Mutex<Option<(ImageName, Instant)>>,
 }
 
 impl Keeper {
@@ -135,11 +141,22 @@ impl Keeper {
             pulls,
             ledger: ledger.into(),
             too_few_keepers_message: Mutex::default(),
+            last_declined: Mutex::default(),
         }
     }
 
-    pub(crate) fn too_few_keepers_message(&self) -> Option<String> {
-        lock(&self.too_few_keepers_message).clone()
+    /// Returns the message about an order that has too few keepers, or that this node has declined.
+    pub(crate) fn problem(&self) -> Option<String> {
+        let declined = lock(&self.last_declined)
+            .as_ref()
+            .filter(|(_, declined_at)| declined_at.elapsed() < DECLINED_REPORT_TTL)
+            .map(|(name, _)| {
+                format!(
+                    "this node has no room to keep {name}: kept images may fill at most half of \
+                     cache.max_size, and must leave cache.min_free free"
+                )
+            });
+        lock(&self.too_few_keepers_message).clone().or(declined)
     }
 
     /// Returns the images that this node keeps.
@@ -399,8 +416,10 @@ impl Keeper {
             .values()
             .fold(0, |sum: u64, length| sum.saturating_add(*length));
         if order.copies > 0 && !self.store.has_room_for_kept_images(total_bytes) {
+            *lock(&self.last_declined) = Some((order.image.name, Instant::now()));
             return KeepReply::Failed;
         }
+        lock(&self.last_declined).take_if(|(name, _)| *name == order.image.name);
         // The blobs of both `ledger` and `next_ledger` stay pinned until all new blobs are fetched.
         self.store.replace_kept_image_pins(
             blobs

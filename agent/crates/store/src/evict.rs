@@ -1,4 +1,4 @@
-//! Chooses the blobs to evict: least recently used first, and never one that is in use.
+//! Chooses the blobs to evict: least recently used first, and never one that is in use or pinned.
 //!
 //! The cache admits no blob that would take it beyond `max_bytes`. It also leaves `min_free_bytes`
 //! of the disk to other programs, with one exception, the *relay allowance*: a small amount of
@@ -92,8 +92,7 @@ pub(super) struct EvictionCandidate {
     pub(super) idle_time: Duration,
     pub(super) in_use: bool,
     /// Whether the blob is pinned, because this node has to keep it for an image or for an entry of
-    /// the `hold` list (see `pins`). It is never evicted to make room for another blob. A sweep
-    /// evicts it only if it is worthless, or as a last resort to meet the limits on space.
+    /// the `hold` list (see `pins`). It is evicted only if it is worthless.
     pub(super) pinned: bool,
     /// Whether the blob is worthless: it is poisoned (its bytes are wrong), or is still provisional
     /// (its length is unconfirmed; see `space`) and so has no bytes.
@@ -162,7 +161,7 @@ pub(super) fn select_to_free(bytes: u64, mut candidates: Vec<EvictionCandidate>)
 
 /// Returns the blobs for a periodic sweep to evict: the worthless ones, the unpinned ones that have
 /// been idle for longer than `idle_timeout`, and the least recently used beyond `max_blobs`. If the
-/// cache then still exceeds a limit on space, further blobs follow, as far as any can be evicted.
+/// cache then still exceeds a limit on space, further unpinned blobs follow.
 pub(super) fn select_for_sweep(
     mut remaining_blobs: Vec<EvictionCandidate>,
     limits: &CacheLimits,
@@ -187,33 +186,21 @@ pub(super) fn select_for_sweep(
     if excess_bytes == 0 {
         return evicted;
     }
-    // Pinned blobs are evicted only for the excess that all unpinned blobs together cannot cover.
-    // This sweep spares the relayed blobs. Their bytes still count in `unpinned_bytes`, because
-    // they can be evicted once they have been idle for `RELAY_IDLE_TIMEOUT`.
-    let unpinned_bytes: u64 = remaining_blobs
-        .iter()
-        .filter(|blob| !blob.pinned)
-        .map(|blob| blob.bytes)
-        .sum();
-    let mut non_relayed = without_relayed(remaining_blobs, limits, free_bytes);
-    let pinned = non_relayed.extract_if(.., |blob| blob.pinned).collect();
-    evicted.extend(select_lru(non_relayed, excess_bytes));
-    evicted.extend(select_lru(
-        pinned,
-        excess_bytes.saturating_sub(unpinned_bytes),
-    ));
+    let evictable = without_pinned_and_relayed(remaining_blobs, limits, free_bytes);
+    evicted.extend(select_lru(evictable, excess_bytes));
     evicted
 }
 
-/// Returns `candidates` without the relayed blobs. Those are the most recently used blobs that fit
-/// in the relay allowance, and have been idle for less than `RELAY_IDLE_TIMEOUT`. A pinned blob
-/// can be among them, and then uses up a part of the allowance too.
-fn without_relayed(
+/// Returns `candidates` without the pinned and the relayed blobs. The latter are the most recently
+/// used blobs that fit in the relay allowance, and have been idle for less than
+/// `RELAY_IDLE_TIMEOUT`.
+fn without_pinned_and_relayed(
     mut candidates: Vec<EvictionCandidate>,
     limits: &CacheLimits,
     free_bytes: u64,
 ) -> Vec<EvictionCandidate> {
     let mut allowance_bytes = relay_allowance(limits, &candidates, free_bytes);
+    candidates.retain(|blob| !blob.pinned);
     candidates.sort_by_key(|blob| blob.idle_time);
     candidates.retain(|blob| {
         let is_relayed = blob.idle_time < RELAY_IDLE_TIMEOUT && blob.bytes <= allowance_bytes;
@@ -345,7 +332,7 @@ mod tests {
     }
 
     #[test]
-    fn pinned_blob_is_evicted_only_under_disk_pressure() {
+    fn a_pinned_blob_stays_on_a_full_disk() {
         let cache = || {
             vec![
                 EvictionCandidate {
@@ -368,7 +355,7 @@ mod tests {
         let evicted_with_free_bytes =
             |free_bytes| ids(select_for_sweep(cache(), &pressured, free_bytes));
         assert_eq!(evicted_with_free_bytes(60), [2]);
-        assert_eq!(evicted_with_free_bytes(59), [2, 1]);
+        assert_eq!(evicted_with_free_bytes(0), [2]);
     }
 
     #[test]

@@ -45,10 +45,19 @@ impl Store {
     /// Returns the current health. Faults are detected on writes and by each [sweep](Self::sweep).
     #[must_use]
     pub fn health(&self) -> CacheHealth {
-        let used_bytes = lock(&self.index)
-            .values()
-            .map(|blob| blob.allocated_bytes())
-            .sum();
+        let mut used_bytes = 0;
+        let mut evictable_bytes = 0;
+        {
+            let index = lock(&self.index);
+            let pinned = lock(&self.pinned);
+            for (task, blob) in &*index {
+                let bytes = blob.allocated_bytes();
+                used_bytes += bytes;
+                if !pinned.contains(task) {
+                    evictable_bytes += bytes;
+                }
+            }
+        }
         let total_and_free = self.context.directory.disk_total_and_free_bytes().ok();
         let free_bytes = total_and_free.map(|(_, free)| free);
         let CacheLimits {
@@ -59,10 +68,10 @@ impl Store {
             .context
             .settings
             .limits(total_and_free.map_or(0, |(total, _)| total));
-        // Disk pressure means that even an empty cache would leave no more than `min_free_bytes`
-        // free.
+        // Disk pressure means that even a cache with only its pinned blobs would leave no more than
+        // `min_free_bytes` free.
         let free_under_pressure =
-            free_bytes.filter(|free| free.saturating_add(used_bytes) <= min_free_bytes);
+            free_bytes.filter(|free| free.saturating_add(evictable_bytes) <= min_free_bytes);
         // Disk pressure is normal on a Kubernetes node, because the kubelet may allow less free
         // space than `cache.min_free` asks for. It is not a fault if the runtime keeps its layers
         // after unpacking them, because the agent can then serve images from the runtime's store.
@@ -70,9 +79,9 @@ impl Store {
         let pressure_fault = free_under_pressure.map(|free| {
             let path = self.context.directory.path().display();
             format!(
-                "images are evicted right after their pull: {} are free on the disk of {path}, and \
-                 cache.min_free reserves {} for other programs: free some space there, or lower \
-                 cache.min_free",
+                "images are evicted right after their pull, and nothing new is kept or held: {} \
+                 are free on the disk of {path}, and cache.min_free reserves {} for other \
+                 programs: free some space there, or lower cache.min_free",
                 ByteSize(free),
                 ByteSize(min_free_bytes)
             )

@@ -4,8 +4,8 @@
 //! another owner.
 //!
 //! Unless it is poisoned or has no bytes yet, a pinned blob is evicted only on request
-//! (`Store::remove_unless_in_use`), or if evicting all unpinned blobs would not bring the cache
-//! within its limits, as when other data fills the disk.
+//! (`Store::remove_unless_in_use`). It stays however full the disk becomes, because it may be the
+//! only copy. A node that lacks room declines new pins instead.
 
 use std::collections::BTreeSet;
 
@@ -51,7 +51,7 @@ impl Store {
 
     /// Returns the bytes that one owner may pin in total, including what it has pinned already. All
     /// owners together may use half of the cache's size limit, but none of the disk space that must
-    /// stay free.
+    /// stay free. The quota always covers what the owner has pinned already.
     #[must_use]
     pub fn pin_quota_bytes(&self, owner: &str) -> u64 {
         let (limits, free_bytes) = self.limits_and_free_bytes();
@@ -60,11 +60,14 @@ impl Store {
             .cloned()
             .unwrap_or_default();
         let mut cached_bytes = 0;
+        let mut bytes_pinned_by_owner = 0;
         let mut bytes_pinned_by_others = 0;
         for (task, blob) in &*lock(&self.index) {
             let bytes = blob.allocated_bytes();
             cached_bytes += bytes;
-            if self.is_pinned(task) && !owner_pins.contains(task) {
+            if owner_pins.contains(task) {
+                bytes_pinned_by_owner += blob.geometry().length();
+            } else if self.is_pinned(task) {
                 bytes_pinned_by_others += bytes;
             }
         }
@@ -74,5 +77,6 @@ impl Store {
         usable_disk_bytes
             .min(limits.max_bytes / 2)
             .saturating_sub(bytes_pinned_by_others)
+            .max(bytes_pinned_by_owner)
     }
 }

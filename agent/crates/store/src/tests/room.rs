@@ -280,3 +280,32 @@ async fn a_download_that_wrote_nothing_leaves_no_demand_for_space() {
     content.write(&blob, 1).await;
     assert_eq!(store.health().used_bytes, 1 << 20);
 }
+
+#[tokio::test]
+async fn without_room_pins_stay_and_new_ones_are_declined() {
+    let dir = tempfile::tempdir().unwrap();
+    let [kept, held, other] = [1, 2, 3].map(|seed| TestContent::new(2 * PIECE, seed));
+    let store = open(dir.path());
+    for content in [&kept, &held, &other] {
+        drop(content.store(&store).await);
+    }
+    store.close_and_unlock().await;
+    let full_disk = StoreSettings {
+        min_free: DiskSpace::Percent(100),
+        relay_allowance_bytes: 0,
+        ..settings(dir.path())
+    };
+    let store = Store::open(full_disk, Arc::default()).unwrap();
+    store.replace_kept_image_pins([kept.task].into());
+    store.replace_pins_of("entry", [held.task].into());
+    store.sweep().await;
+    assert_eq!(
+        present(&store, &[&kept, &held, &other]),
+        [true, true, false]
+    );
+    assert!(store.has_room_for_kept_images(2 * PIECE));
+    assert!(!store.has_room_for_kept_images(2 * PIECE + 1));
+    assert_eq!(store.pin_quota_bytes("new entry"), 0);
+    let fault = store.health().fault.unwrap();
+    assert!(fault.contains("nothing new is kept or held"), "{fault}");
+}
