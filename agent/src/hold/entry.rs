@@ -380,12 +380,8 @@ impl HeldEntry {
                 record.files =
                     folder::fetch(&download, &Revision::from_url(url), &resumption).await?;
             }
-            // An unchanged image needs no work, unless it is unpacked into containerd's snapshots.
-            // It is then preheated again, which renews the containerd lease that protects the
-            // snapshots from garbage collection.
-            _ if self.has_commit_of(record) && !self.entry.unpack => {
-                record.clone_from(&self.record)
-            }
+            // An unchanged image is preheated again too. A registry that blocks an image may still
+            // answer the HEAD for its tag, and an unpacked image needs its lease renewed.
             _ => {
                 record.pinned_tasks =
                     cached::preheat_and_pin(context, name, job, &source, progress).await?

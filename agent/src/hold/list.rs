@@ -7,7 +7,7 @@ use std::io;
 use darter_config::hold::HoldEntry;
 
 use super::context::HoldContext;
-use super::status::content_id;
+use super::status::{content_id, entry_id};
 use super::{cached, upkeep};
 
 /// Prepares the disk for the `starting` entries, which the agent is about to begin maintaining.
@@ -28,7 +28,7 @@ pub(super) fn prepare_disk(context: &HoldContext, starting: &[HoldEntry]) {
 /// Updates the *volume links*, the symlinks through which the pods of each Kubernetes namespace
 /// mount the held folders.
 ///
-/// A folder whose entry now names other content is hidden from new pods before any volume link is
+/// A folder that is not what its entry names is hidden from new pods before any volume link is
 /// created. A pod in a namespace that was just added to the entry may already be waiting to mount
 /// its volume, and would otherwise get the old content.
 fn update_volume_links(context: &HoldContext, starting: &[HoldEntry]) -> io::Result<()> {
@@ -41,8 +41,11 @@ fn update_volume_links(context: &HoldContext, starting: &[HoldEntry]) -> io::Res
         // entry's old revisions are deleted.
         context.disk.mark_entry_held(entry)?;
         let record = context.disk.read_record(&entry.name);
-        // A content ID identifies what the entry names. All revisions of a model share one ID.
-        if record.is_none_or(|record| record.content_id != content_id(entry)) {
+        let is_what_entry_names = record.is_some_and(|record| {
+            record.entry_id == entry_id(entry)
+                && context.disk.has_complete_folder(&entry.name, &record.files)
+        });
+        if !is_what_entry_names {
             context.disk.unlink_current_revision(&entry.name)?;
         }
     }

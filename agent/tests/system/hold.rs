@@ -12,7 +12,7 @@ use std::fs;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use darter_common::sizes::BuiltInLimits;
@@ -272,7 +272,7 @@ async fn a_new_revision_leaves_the_old_files_and_shares_the_unchanged_ones() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_folder_outlasts_a_new_name_or_revision_but_no_other_source() {
+async fn a_folder_outlasts_a_new_name_or_login_but_no_other_source_or_revision() {
     let (mut stage, hub) = start(1).await;
     let entry = model(&stage);
     stage
@@ -301,11 +301,12 @@ async fn a_folder_outlasts_a_new_name_or_revision_but_no_other_source() {
         "it keeps its last revision: the name is wrong, or the login",
     )
     .await;
+    assert!(read(&link) == hub.files);
     stage
         .restart_all(|it| it["hold"]["model"]["source"] = json!(format!("{SOURCE}@v2")))
         .await;
     says(&stage, "model", "the login has no access").await;
-    assert!(read(&link) == hub.files);
+    assert!(!link.exists() && read(&mounted) == hub.files);
 
     let inode = |folder: &Path| folder.metadata().unwrap().ino();
     let before = inode(&mounted);
@@ -342,6 +343,7 @@ async fn a_tag_is_followed_without_a_pull_of_the_quota() {
     let answer = move |seen: &SeenRequest| {
         let at = current.load(Ordering::Relaxed);
         let kind = ("content-type", "application/vnd.oci.image.manifest.v1+json");
+        let quota = ("ratelimit-limit", "100;w=21600");
         match seen.path.contains("/manifests/") {
             true if at == 2 && seen.method == "HEAD" => serve(
                 seen,
@@ -352,7 +354,7 @@ async fn a_tag_is_followed_without_a_pull_of_the_quota() {
             true => serve(
                 seen,
                 &versions[at].0,
-                &[kind, ("docker-content-digest", &tagged[at])],
+                &[kind, quota, ("docker-content-digest", &tagged[at])],
             ),
             false if seen.path.ends_with(&digest("sha256", b"{}")) => serve(seen, b"{}", &[]),
             false => serve(seen, &versions[at].1, &[]),
@@ -375,6 +377,38 @@ async fn a_tag_is_followed_without_a_pull_of_the_quota() {
     version.store(2, Ordering::Relaxed);
     ask::<Value>(stage.agent(0), "/api/v1/hold?age_max_ms=0&name=app").await;
     says(&stage, "app", "it keeps its last revision").await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_image_that_the_registry_blocks_is_not_ready() {
+    let (mut stage, _hub) = start(1).await;
+    let layer = bytes(1, MIB);
+    let manifest = manifest([(&digest("sha256", &layer), &layer)].into_iter());
+    let is_blocked = Arc::new(AtomicBool::new(false));
+    let has_scanner_objected = is_blocked.clone();
+    let answer = move |seen: &SeenRequest| {
+        let kind = ("content-type", "application/vnd.oci.image.manifest.v1+json");
+        let root = digest("sha256", &manifest);
+        match seen.path.contains("/manifests/") {
+            true if seen.method == "GET" && has_scanner_objected.load(Ordering::Relaxed) => {
+                ScriptedReply::Say(reply(403, &[], b""))
+            }
+            true => serve(seen, &manifest, &[kind, ("docker-content-digest", &root)]),
+            false if seen.path.ends_with(&digest("sha256", b"{}")) => serve(seen, b"{}", &[]),
+            false => serve(seen, &layer, &[]),
+        }
+    };
+    let site = stage.origin(answer).await;
+    let entry = json!({"source": format!("{}/app:1", site.address), "refresh": "10s"});
+    stage
+        .restart_all(|it| it["hold"] = json!({"app": entry}))
+        .await;
+    ready_on(&stage, "app", 1).await;
+    is_blocked.store(true, Ordering::Relaxed);
+    says(&stage, "app", r#""is_ready":false"#).await;
+    says(&stage, "app", "403").await;
+    is_blocked.store(false, Ordering::Relaxed);
+    ready_on(&stage, "app", 1).await;
 }
 
 #[tokio::test(start_paused = true)]
