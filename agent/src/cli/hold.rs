@@ -202,7 +202,7 @@ pub(super) async fn fetch_entries(
 }
 
 /// Says how much space the held folders take on the agent's node. Returns `None` if they take none,
-/// or if the agent does not report it. Agents of earlier releases do not.
+/// or if the agent does not answer.
 pub(super) async fn folder_space_summary(agent: &AdminArgs) -> Option<String> {
     let space = agent.get("/api/v1/folders").await.ok()?;
     Some(sanitized(space["summary"].as_str()?).into_owned())

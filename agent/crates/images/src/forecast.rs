@@ -117,9 +117,6 @@ pub(crate) struct LocatedImage {
     /// The digest of the image that the module `search` finds under `name`, if the repository is
     /// `shared`.
     pub(crate) shared_digest_for_name: Option<Digest>,
-    /// Whether the image is on a member that runs an earlier release, and so cannot send facts for
-    /// a forecast.
-    pub(crate) is_on_member_of_old_release: bool,
 }
 
 /// The clients that have a grant. The variants go from the fewest clients to the most.
@@ -268,7 +265,6 @@ impl OutagePull<'_> {
             self.check_name()?;
             Ok(granted)
         });
-        let by_name = self.uncertain_if_on_old_release(by_name);
         let gap = match by_name {
             Ok(GrantedClients::ShortLivedPassword) => {
                 Some(OfflineReadinessGap::OnlyShortLivedPasswords)
@@ -282,24 +278,10 @@ impl OutagePull<'_> {
         };
         OutageForecast {
             by_name: audience(by_name),
-            by_digest: audience(self.uncertain_if_on_old_release(by_digest)),
+            by_digest: audience(by_digest),
             except_platforms: excepted.map(|(name, _)| name.clone()).collect(),
             gap,
             message: gap.map(|gap| gap.to_string()),
-        }
-    }
-
-    /// Makes the forecast uncertain if a fact is missing, and the image is on a member that may
-    /// have that fact but whose release cannot send it.
-    fn uncertain_if_on_old_release(&self, availability: Availability) -> Availability {
-        match availability {
-            // These two gaps mean that a fact is missing: one about the content, or a grant.
-            Err(OfflineReadinessGap::Unconfirmed | OfflineReadinessGap::NoValidGrant)
-                if self.image.is_on_member_of_old_release =>
-            {
-                Err(OfflineReadinessGap::EarlierRelease)
-            }
-            availability => availability,
         }
     }
 
@@ -483,7 +465,7 @@ mod tests {
             has_node_identity: false,
             node_identity_grantees: Vec::new(),
         };
-        let forecast = |is_on_member_of_old_release| {
+        let forecast = || {
             let image = LocatedImage {
                 name: "r.example/a:1".parse().unwrap(),
                 root: index,
@@ -493,7 +475,6 @@ mod tests {
                 lacks_member_replies: false,
                 is_served_in_shared_repository: false,
                 shared_digest_for_name: None,
-                is_on_member_of_old_release,
             };
             OutagePull {
                 facts: &facts,
@@ -519,19 +500,13 @@ mod tests {
             at(2),
         );
         confirm(index, ManifestType::OciIndex, 1);
-        // No platform's manifest is confirmed yet. A member of an old release may have such a fact.
-        let on_current_release = false;
-        let on_old_release = true;
-        assert_eq!(
-            forecast(on_current_release).by_digest,
-            OutageAudience::Nobody
-        );
-        assert_eq!(forecast(on_old_release).by_digest, OutageAudience::Unknown);
+        // No platform's manifest is confirmed yet.
+        assert_eq!(forecast().by_digest, OutageAudience::Nobody);
         confirm(amd64, ManifestType::OciImage, 2);
         // This manifest becomes known at second 3. The anonymous grant of second 2 covers only what
         // was known by then.
         confirm(arm64, ManifestType::OciImage, 3);
-        let forecast = forecast(on_current_release);
+        let forecast = forecast();
         assert_eq!(forecast.by_digest, OutageAudience::Anybody);
         assert_eq!(forecast.except_platforms, ["arm64"]);
         assert_eq!(

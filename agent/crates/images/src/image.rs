@@ -156,9 +156,7 @@ pub(crate) type KeptFlagPerPlatform = BTreeMap<String, bool>;
 pub(crate) struct ImageCopy {
     pub(crate) summary: ImageSummary,
     pub(crate) platforms: KeptFlagPerPlatform,
-    /// `None` if the member's release is too old to send an `ImageCopy`. The asking node then
-    /// builds the `ImageCopy` from that member's reply to a simpler request.
-    pub(crate) details: Option<CopyDetails>,
+    pub(crate) details: CopyDetails,
 }
 
 /// The properties of a copy that the forecast of an outage needs.

@@ -377,7 +377,7 @@ impl Images {
         let problem = self
             .inventory
             .containerd_problem()
-            .or_else(|| self.keeper.too_few_keepers_message());
+            .or_else(|| self.keeper.problem());
         problem.or_else(|| lock(&self.offline_problem).clone())
     }
 
@@ -430,14 +430,6 @@ impl Images {
                         .send_last(&self.search.latest_from_all_members(&name).await)
                         .await
                 }
-                Some(ImageRequest::List) => {
-                    let images = self.inventory.list().await.into_iter();
-                    members::send_list(
-                        stream,
-                        images.map(|(summary, _platforms)| summary).collect(),
-                    )
-                    .await
-                }
                 Some(ImageRequest::Facts(request)) => {
                     let reply = self.facts().serve(sender, request).await;
                     stream.send_last(&reply).await
@@ -447,9 +439,6 @@ impl Images {
                     // before the cluster's secret was changed.
                     self.facts().keys().learn(keys);
                     stream.send_last(&true).await
-                }
-                Some(ImageRequest::ListPlatforms) => {
-                    members::send_list(stream, self.inventory.list().await).await
                 }
                 Some(ImageRequest::ListCopies) => {
                     // A copy is one of this node's images, with the details that a forecast needs.

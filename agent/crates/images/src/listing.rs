@@ -8,7 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Mutex;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use darter_common::lock::lock;
 use darter_config::RepositoryPolicies;
@@ -24,7 +24,7 @@ use crate::forecast::{Forecaster, LocatedImage, OutageForecast, PullRoutes};
 use crate::holdings::{Holdings, NodeOrSelfSet};
 use crate::image::{CopyDetails, ImageCopy, ImageName, ImageSummary};
 use crate::inventory::Inventory;
-use crate::members::request_image_list;
+use crate::members::{ImageRequest, request_items};
 use crate::pulled::{self, PulledImage, PulledRepository};
 
 /// How long members may take to list their images.
@@ -40,7 +40,7 @@ pub struct ImageListing {
     /// Sorted by name. A tag that refers to different images on different nodes has an entry for
     /// each.
     pub images: Vec<ListedImage>,
-    /// Members that did not reply, or whose release is too old to list its images.
+    /// Members that did not reply.
     pub silent: Vec<SocketAddr>,
     /// The agent's own image, which a new node needs before it can get other images from its peers.
     #[serde(default)]
@@ -88,8 +88,6 @@ struct CopyTotals {
     /// The details of all copies, merged: every platform's manifest, and the latest time at which
     /// the image got its name.
     details: CopyDetails,
-    /// Whether a copy is on a member whose release is too old to send `CopyDetails`.
-    is_on_member_of_old_release: bool,
 }
 
 impl CopyTotals {
@@ -103,21 +101,11 @@ impl CopyTotals {
         for (platform, is_kept) in copy.platforms {
             *self.platform_keepers.entry(platform).or_default() += usize::from(is_kept);
         }
-        self.is_on_member_of_old_release |= copy.details.is_none();
-        // `named_at_if_shared` is set if the node would serve the image in a shared repository. A
-        // member whose release is too old to send details does that for every image that it lists,
-        // but does not say when the image got its name. A name in such a repository resolves to the
-        // image that got the name last. This copy is given the earliest possible time, so that the
-        // name resolves to it only if no other image has the name.
-        let details = copy.details.unwrap_or(CopyDetails {
-            manifests: BTreeMap::new(),
-            named_at_if_shared: Some(SystemTime::UNIX_EPOCH),
-        });
-        self.details.manifests.extend(details.manifests);
+        self.details.manifests.extend(copy.details.manifests);
         self.details.named_at_if_shared = self
             .details
             .named_at_if_shared
-            .max(details.named_at_if_shared);
+            .max(copy.details.named_at_if_shared);
     }
 
     /// Adds what the module `pulled` has found out about the image.
@@ -238,7 +226,7 @@ impl Lister<'_> {
         let ask = |member: Member| async move {
             add(
                 Some(member.id),
-                request_image_list(self.members, member).await?,
+                request_items::<ImageCopy>(self.members, member, ImageRequest::ListCopies).await?,
             );
             Some(member.peer_address)
         };
@@ -263,7 +251,7 @@ impl Lister<'_> {
     pub(crate) async fn own_copies(&self) -> Vec<ImageCopy> {
         let (listed, mut details) = tokio::join!(self.inventory.list(), self.own_details());
         let copy = |(summary, platforms): (ImageSummary, _)| {
-            let details = Some(details.remove(&(summary.name.clone(), summary.digest))?);
+            let details = details.remove(&(summary.name.clone(), summary.digest))?;
             Some(ImageCopy {
                 summary,
                 platforms,
@@ -377,7 +365,6 @@ fn located_images(totals: &Totals, holdings: &Holdings) -> Vec<LocatedImage> {
         lacks_member_replies: holdings.lacks_replies,
         is_served_in_shared_repository: total.details.named_at_if_shared.is_some(),
         shared_digest_for_name: latest[name].map(|(_, digest)| digest),
-        is_on_member_of_old_release: total.is_on_member_of_old_release,
     };
     totals.iter().map(image).collect()
 }

@@ -1,8 +1,6 @@
 //! The requests about images that members send each other, each on a stream of its own
 //! (`docs/dev/wire.md`).
 //!
-//! A member whose release lacks these requests closes the stream without a reply.
-//!
 //! An *order* asks a member to keep an image. It comes from an operator's command, or from a
 //! *rule*, which is the `keep` setting of a repository. The *sender* is the member that makes a
 //! request, and the *receiver* the one that replies.
@@ -27,9 +25,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
-use crate::image::{
-    ContentDescriptor, Image, ImageCopy, ImageName, KeepOrder, KeptFlagPerPlatform,
-};
+use crate::image::{ContentDescriptor, Image, ImageName, KeepOrder};
 use crate::plan::{UnpackPlan, UnpackState};
 
 /// Maximum number of items, such as images, that are read from one member's list. The rest of its
@@ -61,14 +57,14 @@ pub(crate) enum ImageRequest {
     /// Asks the receiver, as the home of the image's name, to search the whole cluster. The reply
     /// is an `Option<Image>`.
     FindInCluster(ImageName),
-    /// Requests the receiver's images. The reply is a `Some(ImageSummary)` for each, then `None`.
-    List,
+    /// Requests the receiver's images. The reply is a `Some(ImageCopy)` for each, then `None`.
+    ListCopies,
     /// Orders the receiver to keep an image. While it works, it sends `None` once a second as a
     /// keepalive. The reply is a `Some(KeepReply)`.
     Keep(KeepOrder),
-    /// Like `List`, but each item is a `Some((ImageSummary, KeptFlagPerPlatform))`. This adds the
-    /// image's platforms that the receiver has, and whether it keeps each of them.
-    ListPlatforms,
+    /// Requests the receiver's complete tasks. The reply is a `Some(Vec<TaskFingerprint>)` for each
+    /// group of them, then `None`. A fingerprint is a short hash of a task's ID.
+    ListTasks,
     /// Exchanges facts. The reply is a `FactReply`.
     Facts(FactRequest),
     /// Orders the receiver to unpack an image. It sends an `UnpackState` at once, and then at least
@@ -84,9 +80,10 @@ pub(crate) enum ImageRequest {
     RolloutBegun(UnpackPlan),
     /// Requests the upstreams that are down for the receiver. The reply is a `Vec<DownUpstream>`.
     ListUpstreamsDown,
-    /// Like `ListPlatforms`, but each item is a `Some(ImageCopy)`. This adds the details of the
-    /// receiver's copy of the image that a forecast needs.
-    ListCopies,
+    /// Has the receiver read these manifests, each given by its task and its descriptor. The reply
+    /// is a `Some((TaskId, ManifestEntries))` for each that it has, then `None`. The entries are an
+    /// image's blobs, or an index's manifests.
+    ReadManifests(Vec<(TaskId, ContentDescriptor)>),
     /// Requests the receiver's facts about many images. The reply is a `Some((Scope, SentFacts))`
     /// for each group of facts, then `None`. The `Scope` names the group's repository or server.
     SelectFacts(FactFilter),
@@ -96,13 +93,6 @@ pub(crate) enum ImageRequest {
     /// Gives the receiver the keys with which credentials were hashed under the cluster's former
     /// secrets (see `darter_facts::store::keys`). The reply is `true`.
     CredentialsKeys(Vec<DatedCredentialsKey>),
-    /// Requests the receiver's complete tasks. The reply is a `Some(Vec<TaskFingerprint>)` for each
-    /// group of them, then `None`. A fingerprint is a short hash of a task's ID.
-    ListTasks,
-    /// Has the receiver read these manifests, each given by its task and its descriptor. The reply
-    /// is a `Some((TaskId, ManifestEntries))` for each that it has, then `None`. The entries are an
-    /// image's blobs, or an index's manifests.
-    ReadManifests(Vec<(TaskId, ContentDescriptor)>),
 }
 
 /// A member's reply to a [`KeepOrder`].
@@ -130,36 +120,7 @@ pub(crate) async fn request_image(
     client.send(member, request).await?.receive().await.ok()?
 }
 
-/// Returns a member's images. If the request fails, as with a member of an earlier release, it
-/// falls back to `ListPlatforms`, whose reply lacks the `details` of an [`ImageCopy`], and then to
-/// `List`, whose reply also lacks the `platforms`.
-pub(crate) async fn request_image_list(
-    client: &MemberClient,
-    member: Member,
-) -> Option<Vec<ImageCopy>> {
-    if let Some(copies) = request_items(client, member, ImageRequest::ListCopies).await {
-        return Some(copies);
-    }
-    let to_image_copy = |(summary, platforms)| ImageCopy {
-        summary,
-        platforms,
-        details: None,
-    };
-    if let Some(images) = request_items(client, member, ImageRequest::ListPlatforms).await {
-        return Some(images.into_iter().map(to_image_copy).collect());
-    }
-    let images = request_items(client, member, ImageRequest::List)
-        .await?
-        .into_iter();
-    Some(
-        images
-            .map(|image| to_image_copy((image, KeptFlagPerPlatform::new())))
-            .collect(),
-    )
-}
-
-/// Sends a request whose reply is a list. Returns `None` if the member does not know the request,
-/// or if the stream fails.
+/// Sends a request whose reply is a list. Returns `None` if the stream fails.
 pub(crate) async fn request_items<T: DeserializeOwned>(
     client: &MemberClient,
     member: Member,
@@ -236,7 +197,7 @@ pub(crate) async fn request_unpack(
     }
 }
 
-/// Answers a request whose reply is a list, such as [`ImageRequest::List`].
+/// Answers a request whose reply is a list, such as [`ImageRequest::ListCopies`].
 pub(crate) async fn send_list<T: Serialize + Sync>(
     mut stream: PeerStream,
     items: Vec<T>,

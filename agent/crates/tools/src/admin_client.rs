@@ -82,7 +82,7 @@ impl AdminArgs {
             return Ok(None);
         }
         if !status.is_success() {
-            bail!("{path} returned {status}; the agent may be an older version");
+            bail!("{path} returned {status}");
         }
         self.parse_json(&response).map(Some)
     }

@@ -47,10 +47,6 @@ pub enum OfflineReadinessGap {
     /// No client has a valid grant for the image.
     #[serde(rename = "no_reader")]
     NoValidGrant,
-    /// The forecast lacks a fact about the image's content or its grants. A member with the image
-    /// may have that fact, but that member's release of darter is too old to send facts for a
-    /// forecast.
-    EarlierRelease,
     /// One of the image's blobs or manifests is on no node.
     Incomplete,
     /// The image is private, and has been pulled only with the short-lived passwords that a cloud
@@ -63,7 +59,7 @@ impl OfflineReadinessGap {
     /// Returns which clients would still get an image with this gap during an outage.
     pub(super) fn audience(self) -> OutageAudience {
         match self {
-            Self::BlobHoldersUnknown | Self::EarlierRelease => OutageAudience::Unknown,
+            Self::BlobHoldersUnknown => OutageAudience::Unknown,
             Self::OnlyShortLivedPasswords => OutageAudience::KnownCredentials,
             _ => OutageAudience::Nobody,
         }
@@ -133,10 +129,6 @@ impl fmt::Display for OfflineReadinessGap {
                  `darter preheat IMAGE` with the pods' login, set credential_provider on a \
                  cloud's nodes, or set when_registry_down to allow for the registry, which serves \
                  every client"
-            }
-            Self::EarlierRelease => {
-                "a member of an earlier release has it, and cannot say who may pull it. Upgrade \
-                 that member"
             }
             Self::Incomplete => {
                 "one of its layers or manifests is on no node. It was evicted, or no client \

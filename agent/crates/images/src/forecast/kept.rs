@@ -122,7 +122,6 @@ fn to_located_image(image: Image) -> Option<LocatedImage> {
         shared_digest_for_name: Some(top_manifest),
         // This field says whether the image's node runs a release that cannot send its facts for a
         // forecast.
-        is_on_member_of_old_release: false,
     })
 }
 
