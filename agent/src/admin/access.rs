@@ -4,12 +4,12 @@
 //! |---|---|---|
 //! | [`PUBLIC_PATHS`] | any client | any client |
 //! | `/metrics`, unless `admin.public_metrics` is false | any client | any client |
-//! | everything else | local clients | clients with the token |
+//! | everything else | privileged clients | clients with the token |
 //!
-//! A *local client* connects from this host, and its `Host` header has an IP address or an allowed
-//! name of this host (see [`HostNames`]). That excludes a web page that uses DNS rebinding to point
-//! its own name at this host. If such a page connects over loopback, `/metrics` is not public for
-//! it either.
+//! A *privileged client* runs on this host as root, or as the agent's user or a member of its group
+//! (see [`Caller`]). Its `Host` header must have an IP address or an allowed name of this host (see
+//! [`HostNames`]). That excludes a web page that uses DNS rebinding to point its own name at this
+//! host. If such a page connects over loopback, `/metrics` is not public for it either.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -18,7 +18,7 @@ use aws_lc_rs::constant_time::verify_slices_are_equal;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use darter_config::HostNames;
-use darter_proxy::clients::is_loopback;
+use darter_proxy::clients::{Caller, is_loopback};
 use http::header::AUTHORIZATION;
 use http::{HeaderMap, StatusCode};
 
@@ -38,8 +38,8 @@ const METRICS_PATH: &str = "/metrics";
 /// The access settings from the configuration.
 #[derive(Clone, Debug)]
 pub struct AdminAccess {
-    /// The token that clients must present. Without one, only local clients have access to the
-    /// paths that are not public.
+    /// The token that clients must present. Without one, only privileged clients have access to
+    /// the paths that are not public.
     pub token: Option<Arc<str>>,
     /// Whether any client may read the metrics.
     pub public_metrics: bool,
@@ -47,13 +47,14 @@ pub struct AdminAccess {
     pub allowed_host_names: HostNames,
 }
 
-/// The two ends of a client's connection.
+/// A client's connection.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct AdminClientAddresses {
+pub(super) struct AdminClient {
     /// The address that the client connected from.
     pub(super) address: SocketAddr,
     /// The address of this host that the client connected to.
     pub(super) local_ip: IpAddr,
+    pub(super) caller: Caller,
 }
 
 /// The reason that a client is refused.
@@ -68,6 +69,8 @@ pub(super) enum AccessDenied {
          the agent's configuration"
     )]
     RemoteClient,
+    #[error("only root and the agent's user or group have access: use sudo, or join that group")]
+    OtherUser,
     #[error(
         "unknown host name: add it to node.host_names in the agent's configuration, or use an IP \
          address"
@@ -79,7 +82,7 @@ impl AccessDenied {
     pub(super) fn status(self) -> StatusCode {
         match self {
             Self::TokenRequired => StatusCode::UNAUTHORIZED,
-            Self::RemoteClient | Self::UnknownHostName => StatusCode::FORBIDDEN,
+            Self::RemoteClient | Self::OtherUser | Self::UnknownHostName => StatusCode::FORBIDDEN,
         }
     }
 }
@@ -90,7 +93,7 @@ impl AdminAccess {
         &self,
         path: &str,
         headers: &HeaderMap,
-        client: AdminClientAddresses,
+        client: AdminClient,
     ) -> Result<(), AccessDenied> {
         if PUBLIC_PATHS.contains(&path) {
             Ok(())
@@ -105,7 +108,7 @@ impl AdminAccess {
         &self,
         path: &str,
         headers: &HeaderMap,
-        client: AdminClientAddresses,
+        client: AdminClient,
     ) -> Result<(), AccessDenied> {
         let is_loopback_client = is_loopback(client.address.ip());
         let is_same_host = is_loopback_client
@@ -130,6 +133,9 @@ impl AdminAccess {
         }
         if !is_same_host {
             return Err(AccessDenied::RemoteClient);
+        }
+        if client.caller == Caller::Stranger {
+            return Err(AccessDenied::OtherUser);
         }
         if may_be_rebinding {
             return Err(AccessDenied::UnknownHostName);
@@ -184,9 +190,10 @@ mod tests {
         if !authorization.is_empty() {
             headers.insert(AUTHORIZATION, authorization.parse().unwrap());
         }
-        let client = AdminClientAddresses {
+        let client = AdminClient {
             address: SocketAddr::new(client_ip.parse().unwrap(), 9),
             local_ip: "10.0.0.1".parse().unwrap(),
+            caller: Caller::Privileged,
         };
         [None, Some(TOKEN.into())].map(|token| {
             let access = AdminAccess {
@@ -264,6 +271,31 @@ mod tests {
                 "{path}"
             );
         }
+    }
+
+    #[test]
+    fn another_local_user_gets_only_health_and_metrics_without_the_token() {
+        let client = AdminClient {
+            address: "127.0.0.1:9".parse().unwrap(),
+            local_ip: "127.0.0.1".parse().unwrap(),
+            caller: Caller::Stranger,
+        };
+        let headers = HeaderMap::from_iter([
+            (HOST, "127.0.0.1".parse().unwrap()),
+            (AUTHORIZATION, format!("Bearer {TOKEN}").parse().unwrap()),
+        ]);
+        let check = |token: Option<&str>, path| {
+            let access = AdminAccess {
+                token: token.map(Arc::from),
+                public_metrics: true,
+                allowed_host_names: HostNames::default(),
+            };
+            access.check(path, &headers, client)
+        };
+        assert_eq!(check(None, "/readyz"), Ok(()));
+        assert_eq!(check(None, "/metrics"), Ok(()));
+        assert_eq!(check(None, "/api/v1/images"), Err(AccessDenied::OtherUser));
+        assert_eq!(check(Some(TOKEN), "/api/v1/images"), Ok(()));
     }
 
     #[test]

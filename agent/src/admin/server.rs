@@ -12,9 +12,9 @@ use std::time::Duration;
 use darter_discovery::Seeds;
 use darter_exchange::traffic::TrafficTotals;
 use darter_images::ImageName;
-use darter_proxy::clients;
 use darter_proxy::clients::activity::{Activity, WatchedConnection};
 use darter_proxy::clients::slots::ConnectionLimits;
+use darter_proxy::clients::{self, Caller};
 use darter_tracker::{Digest, NodeId, TaskId};
 use http::header::{ALLOW, WWW_AUTHENTICATE};
 use http::{HeaderValue, Method, Request, StatusCode};
@@ -25,7 +25,7 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::net::{TcpListener, TcpStream};
 use tokio_util::sync::CancellationToken;
 
-use super::access::{AccessDenied, AdminClientAddresses};
+use super::access::{AccessDenied, AdminClient};
 use super::health::NodeHealth;
 use super::outages::OutagesView;
 use super::response::{AdminResponse, TEXT_CONTENT_TYPE, json, reply};
@@ -105,9 +105,10 @@ impl AdminState {
         let Ok(local_address) = stream.get_ref().local_addr() else {
             return;
         };
-        let client = AdminClientAddresses {
+        let client = AdminClient {
             address,
             local_ip: local_address.ip(),
+            caller: Caller::of(stream.get_ref()).await,
         };
         let service = service_fn(|request| async {
             Ok::<_, Infallible>(self.respond(request, client).await)
@@ -126,7 +127,7 @@ impl AdminState {
     async fn respond(
         self: &Arc<Self>,
         request: Request<Incoming>,
-        client: AdminClientAddresses,
+        client: AdminClient,
     ) -> AdminResponse {
         let path = request.uri().path();
         if let Err(refusal) = self.access.check(path, request.headers(), client) {
@@ -325,7 +326,7 @@ impl AdminState {
     async fn readiness_response(
         &self,
         request: &Request<Incoming>,
-        client: AdminClientAddresses,
+        client: AdminClient,
     ) -> AdminResponse {
         let (status, summary) = if self.readiness.is_ready() {
             (StatusCode::OK, "ok")
@@ -370,11 +371,7 @@ impl AdminState {
 
     /// Dispatches a request by its path. `DELETE` is allowed for a task, a tag and a kept image.
     /// Otherwise only `GET` and `HEAD` are allowed.
-    async fn dispatch(
-        &self,
-        request: &Request<Incoming>,
-        client: AdminClientAddresses,
-    ) -> AdminResponse {
+    async fn dispatch(&self, request: &Request<Incoming>, client: AdminClient) -> AdminResponse {
         let method = request.method();
         let path = request.uri().path();
         let (path_or_prefix, path_suffix) = [TASK_PREFIX, TAG_PREFIX, KEPT_IMAGE_PREFIX]

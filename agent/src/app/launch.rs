@@ -7,9 +7,9 @@
 use std::path::Path;
 use std::time::Duration;
 
+use darter_common::sockets;
 use darter_common::terminal::print;
 use darter_config::{Config, Problems};
-use darter_tools::listening;
 use rustix::process::geteuid;
 use tokio::time::sleep;
 
@@ -211,7 +211,7 @@ fn is_port_taken_by_other_user(config: &Config) -> bool {
         .client_listeners()
         .into_iter()
         .chain(non_client_addresses);
-    let mut user_ids = addresses.flat_map(listening::listener_user_ids);
+    let mut user_ids = addresses.flat_map(sockets::listener_user_ids);
     user_ids.any(|user_id| user_id != geteuid().as_raw())
 }
 

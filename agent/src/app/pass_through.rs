@@ -43,8 +43,9 @@ pub(super) fn config(file: &Path, activated_addresses: &[SocketAddr]) -> anyhow:
         // run on this host. It also has the CAs with which the agent verifies them.
         config.registries = section_config.registries;
     }
-    if let Some(section_config) = config_from_section(file, "admin") {
-        config.admin = section_config.admin;
+    match config_from_section(file, "admin") {
+        Some(section_config) => config.admin = section_config.admin,
+        None => config.admin.public_metrics = false,
     }
     if config.admin.token.is_none() && may_have_admin_token(file) {
         // The operator may have set a token that could not be read, so a random token keeps
@@ -124,7 +125,8 @@ mod tests {
     fn an_unreadable_file_does_not_open_the_admin_port() -> anyhow::Result<()> {
         // Not even root can read a directory as a file.
         let unreadable = tempfile::tempdir()?;
-        assert!(config(unreadable.path(), &[])?.admin.token.is_some());
+        let admin = config(unreadable.path(), &[])?.admin;
+        assert!(admin.token.is_some() && !admin.public_metrics);
         Ok(())
     }
 

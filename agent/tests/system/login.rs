@@ -1,4 +1,6 @@
-//! The login of `credentials_file` serves clients of the registry API, and nobody else.
+//! Who may use the agent's own logins.
+
+mod strangers;
 
 use std::os::unix::fs::PermissionsExt as _;
 

@@ -9,8 +9,8 @@
 //!   [`log_file`], a [`url`] without its secrets and the program's [`version`].
 //! - Networking: [`host`] names, a [`server`] in canonical form, the [`dot_segments`] of a URL's
 //!   path, darter's own HTTP [`headers`], the header `Proxy-Status` ([`proxy_status`]), one-off
-//!   [`http`] requests, a way to [`resolve`] host names, and this host's source address on the
-//!   kernel's [`route`] to another host.
+//!   [`http`] requests, a way to [`resolve`] host names, this host's source address on the
+//!   kernel's [`route`] to another host, and the owners of its [`sockets`].
 //! - Nodes: their [`labels`], and selectors for them.
 //! - Clients: the [`quirks`] of client programs, the kinds of container [`runtime`], and the header
 //!   `Cache-Control` ([`cache_control`]).
@@ -44,6 +44,7 @@ pub mod runtime;
 pub mod server;
 pub mod single_flight;
 pub mod sizes;
+pub mod sockets;
 pub mod table;
 pub mod terminal;
 pub mod url;

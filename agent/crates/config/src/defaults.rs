@@ -197,16 +197,16 @@ pub(super) const KEYS: &[KeyDefinition] = &[
         "admin.listen",
         "127.0.0.1:15003",
         "The address for health checks, metrics and status. On a non-loopback address, any client \
-         can read /livez, /readyz and /metrics. All other routes require a local client or the \
-         token.",
+         can read /livez, /readyz and /metrics. All other routes are for root and the agent's \
+         user or group on this host, or require the token.",
     ),
     scalar(
         "admin.token_file",
         "null",
         "A file with a one-word token (darter secret prints one). All clients, including local \
          ones, must then present it to use any admin route but /metrics and the health probes, \
-         either as a Bearer token or as a password with any user name. null: only local clients \
-         have access.",
+         either as a Bearer token or as a password with any user name. null: only root and the \
+         agent's user or group have access.",
     ),
     scalar(
         "admin.public_metrics",
@@ -242,8 +242,8 @@ pub(super) const KEYS: &[KeyDefinition] = &[
     scalar(
         "cache.dir",
         "/var/lib/darter",
-        "The cache directory. Its contents are disposable, but a real disk pays off: blobs that \
-         survive a restart are not fetched again.",
+        "The cache directory, which must not have other programs' files. A real disk pays off: \
+         blobs that survive a restart are not fetched again.",
     ),
     scalar(
         "cache.max_size",
@@ -463,8 +463,8 @@ pub(super) const KEYS: &[KeyDefinition] = &[
         "Settings for individual registries, by host or host:port. {}: use HTTPS and the system's \
          trusted CAs. via: a pull-through cache to use for pulls of this registry; its path \
          replaces /v2. credentials_file: the agent's own login for that cache, as USER:PASSWORD or \
-         docker's config.json; all clients read below that path with this login. client: a \
-         client certificate, which all clients on this node's loopback use. tag_ttl and \
+         docker's config.json; the agent reads below that path with it. client: a client \
+         certificate. Both serve only root and the agent's user or group on this node. tag_ttl and \
          when_registry_down override the global keys.",
         &[
             "\"10.77.0.1:5000\": {insecure_http: true, ca_file: null}",

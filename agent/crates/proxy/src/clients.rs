@@ -2,9 +2,10 @@
 //!
 //! A *slot* is the right of one connection to be served. [`slots`] decides which clients get one,
 //! and which idle clients are *evicted*, that is, disconnected to free theirs. [`activity`] tracks
-//! whether a client is still reading.
+//! whether a client is still reading, and [`Caller`] says which user it is.
 
 pub mod activity;
+mod caller;
 pub mod slots;
 
 use std::net::SocketAddr;
@@ -17,6 +18,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
 
 use self::activity::WatchedConnection;
+pub use self::caller::Caller;
 pub use self::slots::is_loopback;
 use self::slots::{ConnectionLimits, ConnectionSlots};
 

@@ -241,7 +241,6 @@ impl RequestIdentifier {
         let quirks = Quirks::from_headers(&head.headers);
         // This is the scheme and host at which the client can reach the agent's realm, if it can.
         let realm_origin = inbound.realm_origin(&head, quirks, url.as_ref());
-        let came_through_gateway = inbound::came_through_gateway(head.version, &head.headers);
         // Heartbeats are interim responses that a client gets while it waits for an S3 store.
         let has_heartbeats = needs_heartbeats(head.version, &head.headers);
         let client_scheme = inbound.client_scheme(&head.headers);
@@ -263,6 +262,8 @@ impl RequestIdentifier {
                 &mut client_request.upstream_request.headers,
                 &client_request.contacted_server,
             );
+            let via = &mut None;
+            node_credentials::withhold_logins(&self.upstream, inbound, &mut client_request, via)?;
             return Ok((client_request, None));
         }
         let (mut client_request, mut via) = match url {
@@ -304,8 +305,9 @@ impl RequestIdentifier {
             sealed_url_credentials,
             sealed_password,
         )?;
+        node_credentials::withhold_logins(&self.upstream, inbound, &mut client_request, &mut via)?;
         for request in iter::once(&mut client_request).chain(&mut via) {
-            if node_credentials::may_act_as_node(inbound, came_through_gateway, request) {
+            if node_credentials::may_act_as_node(inbound, request) {
                 request.upstream_request.auth.certificate =
                     self.upstream.client_certificate_for(request.url());
                 if let Some(providers) = &self.credential_providers {
@@ -538,9 +540,16 @@ impl RequestIdentifier {
         inbound: &Inbound,
     ) -> Result<ClientRequest, Refusal> {
         let uri = &request.head.uri;
-        let mirrored =
+        let mut mirrored =
             self.mirror
                 .resolve(uri, request.quirks, inbound.mirror_port_registry.as_ref())?;
+        if inbound.is_stranger()
+            && self
+                .upstream
+                .has_credentials_file_for(&mirrored.contacted_url)
+        {
+            mirrored.skip_pull_through_cache();
+        }
         let decision = if self.mirror_bypasses_swarm {
             RuleDecision {
                 operator_excludes_swarm: true,

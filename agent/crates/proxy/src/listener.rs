@@ -55,10 +55,10 @@ use self::transfers::{TransferPurpose, Transfers};
 use self::tunnel::RESTRICTED_PORTS;
 use crate::body::{self, ResponseBody};
 use crate::clients::activity::{Activity, WatchedConnection};
-use crate::clients::{self, is_loopback};
+use crate::clients::{self, Caller, is_loopback};
 use crate::hijack::TlsInterceptor;
 use crate::hub::saved::HubDocuments;
-use crate::identify::inbound::Inbound;
+use crate::identify::inbound::{Inbound, came_through_gateway};
 use crate::open::SWARM_FILE_BYTES_MIN;
 use crate::outcome::{Failure, Refusal, Reply};
 use crate::pipeline::{Pipeline, unidentified_item};
@@ -383,9 +383,10 @@ impl Proxy {
         self: &Arc<Self>,
         mut stream: WatchedConnection<TcpStream>,
         client_ip: IpAddr,
-        inbound: Inbound,
+        mut inbound: Inbound,
         stop: &CancellationToken,
     ) {
+        inbound.caller = Some(Caller::of(stream.get_ref()).await);
         // Nagle's algorithm would delay the first byte of a blob.
         let _ = stream.get_ref().set_nodelay(true);
         if inbound.is_loopback_client {
@@ -512,10 +513,13 @@ impl Proxy {
             },
             Ok(()) => {
                 let (head, body) = request.into_parts();
-                return self
-                    .pipeline
-                    .serve(head, body::request_body(body), &connection.inbound)
-                    .await;
+                let mut inbound = connection.inbound.clone();
+                if came_through_gateway(head.version, &head.headers) {
+                    // The connection is the gateway's, and says nothing about its clients.
+                    inbound.caller = Some(Caller::Stranger);
+                }
+                let body = body::request_body(body);
+                return self.pipeline.serve(head, body, &inbound).await;
             }
         };
         let (head, _) = request.into_parts();
@@ -547,6 +551,11 @@ impl Proxy {
         {
             Upgrade::Intercept(server)
         } else if may_reach_any_host || self.pipeline.identifier.is_trusted_upstream(&server) {
+            if !connection.inbound.may_use_proxy_login()
+                && services.upstream.tunnel_needs_proxy_login(&server)
+            {
+                return Err(Refusal::ProxyLogin.into());
+            }
             let upstream_stream = tunnel::dial(&services.upstream, &server).await?;
             let metrics_guard = services.metrics.record_blind_tunnel(&server.authority());
             Upgrade::Tunnel {

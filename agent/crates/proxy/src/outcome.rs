@@ -291,6 +291,11 @@ pub enum Refusal {
         /// The requested host.
         host: String,
     },
+    /// The request would pass the company's proxy with the agent's login.
+    #[error(
+        "only root and the agent's user or group may use the agent's login at the company's proxy"
+    )]
+    ProxyLogin,
     /// A signed S3 request would go to AWS in the clear. The client has used an `http` URL, and the
     /// agent adds TLS only for the hosts that the operator has listed.
     #[error("add {host} to endpoints.s3_hosts in the agent's configuration")]

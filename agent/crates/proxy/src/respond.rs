@@ -607,6 +607,7 @@ fn refusal_response(refusal: &Refusal) -> Response<ResponseBody> {
         | Refusal::ExpiredUrl
         | Refusal::UnknownRealm
         | Refusal::UnlistedS3Host { .. }
+        | Refusal::ProxyLogin
         | Refusal::Forbidden { .. } => (StatusCode::FORBIDDEN, None),
         Refusal::Misdirected { .. } => (StatusCode::MISDIRECTED_REQUEST, None),
         Refusal::RangeSyntax => (StatusCode::RANGE_NOT_SATISFIABLE, None),

@@ -10,8 +10,7 @@
 //!
 //! [`keys`] implements `darter gen-ca` and `darter secret`. All commands can use [`admin_client`]
 //! for an agent's admin port, [`advice`] for the hints in error messages, [`usage_error`] to report
-//! an invalid command line, [`atomic_file`] to write files, and [`listening`] to find out which
-//! Unix user owns the listening socket at an address.
+//! an invalid command line, and [`atomic_file`] to write files.
 
 pub mod admin_client;
 pub mod advice;
@@ -21,6 +20,5 @@ pub mod demo;
 pub mod get;
 pub mod hub;
 pub mod keys;
-pub mod listening;
 pub mod revision;
 pub mod usage_error;

@@ -225,6 +225,33 @@ impl Upstream {
         Ok(())
     }
 
+    /// Returns whether `url` is at a pull-through cache that has a credentials file.
+    #[must_use]
+    pub fn has_credentials_file_for(&self, url: &Uri) -> bool {
+        let mut files = self.credentials_files.iter();
+        self.target(url)
+            .is_ok_and(|target| files.any(|file| file.covers(&target)))
+    }
+
+    /// Returns whether the agent has a login at an outbound proxy.
+    #[must_use]
+    pub fn has_proxy_login(&self) -> bool {
+        self.egress.proxies.has_login
+    }
+
+    /// Returns whether a request for `url` would use that login.
+    #[must_use]
+    pub fn needs_proxy_login(&self, url: &Uri) -> bool {
+        self.server_of(url)
+            .is_ok_and(|server| self.egress.proxy_authorization(&server).is_some())
+    }
+
+    /// Returns whether a tunnel to `server`, which has the scheme `https`, would use that login.
+    #[must_use]
+    pub fn tunnel_needs_proxy_login(&self, server: &Server) -> bool {
+        self.egress.proxy_authorization(server).is_some()
+    }
+
     /// Returns the node's client certificate for the server of `url`, if it has one.
     #[must_use]
     pub fn client_certificate_for(&self, url: &Uri) -> Option<CertificateId> {

@@ -85,6 +85,14 @@ impl CredentialsFile {
         }
     }
 
+    /// Returns whether `target` is the cache's API root, or lies below the path of `via`.
+    pub(crate) fn covers(&self, target: &UpstreamTarget) -> bool {
+        let prefix = format!("{}/", self.via.uri.path().trim_end_matches('/'));
+        let is_below_via =
+            target.server == self.via.server && target.uri.path().starts_with(&prefix);
+        is_below_via || self.repository_if_password_applies(target).is_some()
+    }
+
     /// Returns the name of the target's repository below `via`, if the password may be sent there.
     /// The API root belongs to no repository, and gets the placeholder [`API_ROOT_REPOSITORY`].
     pub(crate) fn repository_if_password_applies<'a>(

@@ -9,6 +9,7 @@ use http::header::HOST;
 use http::request::Parts;
 use http::{HeaderMap, HeaderName, Uri, Version};
 
+use crate::clients::Caller;
 use crate::outcome::Refusal;
 
 /// The scheme by which the client reached a gateway in front of the agent.
@@ -29,7 +30,7 @@ const HOST_BYTES_MAX: usize = 253 + 6;
 
 /// Returns whether a request has passed a gateway. A gateway that adds no header may still show
 /// itself by speaking HTTP/1.0.
-pub(super) fn came_through_gateway(version: Version, headers: &HeaderMap) -> bool {
+pub(crate) fn came_through_gateway(version: Version, headers: &HeaderMap) -> bool {
     version < Version::HTTP_11
         || GATEWAY_HEADERS
             .iter()
@@ -49,6 +50,8 @@ pub(crate) fn needs_heartbeats(version: Version, headers: &HeaderMap) -> bool {
 /// them, the fields that describe the listener and the socket have their defaults.
 #[derive(Clone, Default)]
 pub(crate) struct Inbound {
+    /// Who has sent the request. It is `None` for the agent's own requests.
+    pub(crate) caller: Option<Caller>,
     /// Whether the client is trusted, and so may reach hosts that the configuration does not name.
     /// A loopback client is trusted if the listener is on loopback too, or if
     /// `is_pass_through_mode` is set. The requests that the agent builds for a preheat or a
@@ -89,6 +92,19 @@ pub(crate) struct Inbound {
 }
 
 impl Inbound {
+    /// Returns whether the client must get nothing by the agent's credentials.
+    pub(crate) fn is_stranger(&self) -> bool {
+        self.caller == Some(Caller::Stranger)
+    }
+
+    /// Returns whether the agent may use its login at the company's proxy for this client. A port
+    /// that the operator has opened to others reaches only the upstreams that the configuration
+    /// names, and could serve nobody without that login.
+    pub(crate) fn may_use_proxy_login(&self) -> bool {
+        let is_opened_to_others = self.endpoints_only || !self.may_reach_any_host;
+        !self.is_stranger() || is_opened_to_others
+    }
+
     /// Returns whether the client may use the endpoints. An untrusted client may do so only at
     /// `endpoints.listen`.
     pub(crate) fn may_use_endpoints(&self) -> bool {

@@ -80,6 +80,14 @@ pub(super) struct MirroredRequest {
     pub(super) links: LinkMap,
 }
 
+impl MirroredRequest {
+    /// Sends the request to the registry itself, and not to its pull-through cache.
+    pub(super) fn skip_pull_through_cache(&mut self) {
+        self.contacted_url = self.named_url.clone();
+        self.links.upstream_base_path = API_ROOT_PATH.to_owned();
+    }
+}
+
 impl Mirror {
     /// Validates the settings.
     pub(super) fn new(settings: &MirrorSettings) -> Result<Self, ServerError> {

@@ -1,9 +1,11 @@
-//! The node's own credentials: its client certificate, the node identity, and a registry's password
-//! that a `hosts.toml` makes containerd send as a header.
+//! The node's own credentials, and who may use them: its client certificate, the node identity, its
+//! logins at a pull-through cache and at the company's proxy, and a registry's password that a
+//! `hosts.toml` makes containerd send as a header.
 //!
 //! containerd sends that header to whoever listens on the agent's port, and to token services too.
 //! So the password is sealed, and an agent uses it only for the one server that it was sealed for.
 
+use std::iter;
 use std::sync::Arc;
 
 use darter_common::image::ImageName;
@@ -20,6 +22,7 @@ use super::mirror::Mirror;
 use crate::client_request::{ClientRequest, Item};
 use crate::links::NS_PARAMETER_PREFIX;
 use crate::node_identity::NodeIdentity;
+use crate::outcome::Refusal;
 use crate::realm::RealmKeys;
 use crate::settings::ProxySettings;
 
@@ -160,15 +163,11 @@ pub(super) fn node_identity_for(
 }
 
 /// Returns whether a request may use the node's client certificate and the node identity. Only a
-/// client on the node may, or the agent itself. A request to an endpoint, such as `/hf`, never may,
-/// because pods share the endpoints. The same holds for any request to the port that serves only
-/// endpoints, and for one to a model hub or an S3 store, however it has reached the agent. Nor may
-/// a request that has passed a gateway, which is a reverse proxy in front of the agent.
-pub(super) fn may_act_as_node(
-    inbound: &Inbound,
-    came_through_gateway: bool,
-    client_request: &ClientRequest,
-) -> bool {
+/// privileged client on the node may, or the agent itself. A request to an endpoint, such as `/hf`,
+/// never may, because pods share the endpoints. The same holds for any request to the port that
+/// serves only endpoints, and for one to a model hub or an S3 store, however it has reached the
+/// agent.
+pub(super) fn may_act_as_node(inbound: &Inbound, client_request: &ClientRequest) -> bool {
     // `may_reach_any_host` is never set for a client on another machine. It is set for the agent's
     // own preheats, which have no connection whose address could be on loopback. A *confirmation*
     // is the agent's own request for an image that containerd already has.
@@ -176,5 +175,40 @@ pub(super) fn may_act_as_node(
         inbound.is_loopback_client || inbound.may_reach_any_host || inbound.is_image_confirmation;
     let is_endpoint_hub_or_s3 =
         client_request.is_at_endpoint || matches!(client_request.item, Item::Hub(_) | Item::S3);
-    is_on_node && !came_through_gateway && !inbound.endpoints_only && !is_endpoint_hub_or_s3
+    is_on_node && !inbound.is_stranger() && !inbound.endpoints_only && !is_endpoint_hub_or_s3
+}
+
+/// Keeps the agent's logins at pull-through caches and at the company's proxy from a stranger.
+/// `via` is the same request to a pull-through cache, and is dropped if it would need one of them.
+pub(super) fn withhold_logins(
+    upstream: &Upstream,
+    inbound: &Inbound,
+    direct: &mut ClientRequest,
+    via: &mut Option<ClientRequest>,
+) -> Result<(), Refusal> {
+    if !inbound.is_stranger() {
+        return Ok(());
+    }
+    let lacks_proxy_login = |request: &ClientRequest| {
+        !inbound.may_use_proxy_login() && upstream.needs_proxy_login(request.url())
+    };
+    if lacks_proxy_login(direct) {
+        return Err(Refusal::ProxyLogin);
+    }
+    via.take_if(|via| lacks_proxy_login(via) || upstream.has_credentials_file_for(via.url()));
+    for request in iter::once(&mut *direct).chain(via) {
+        request.upstream_request.auth.may_use_credentials_file = false;
+    }
+    // The grants at such a cache stand for the agent's password, whatever their clients have sent.
+    let has_agents_grants = upstream.has_credentials_file_for(direct.url());
+    // The agent follows the redirects of what it shares, and this server may be the client's own.
+    let may_redirect_through_proxy =
+        !inbound.may_use_proxy_login() && upstream.has_proxy_login() && !direct.is_upstream_trusted;
+    if matches!(direct.item, Item::Registry(_) | Item::File)
+        && (has_agents_grants || may_redirect_through_proxy)
+    {
+        direct.item = Item::Other;
+        direct.realm_origin = None;
+    }
+    Ok(())
 }

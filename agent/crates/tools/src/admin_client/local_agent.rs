@@ -6,9 +6,8 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::PathBuf;
 use std::{env, fs};
 
+use darter_common::sockets;
 use darter_config::{Config, DEFAULT_CONFIG_FILE, env_variables, host};
-
-use crate::listening;
 
 fn load_config() -> Option<Config> {
     let file = env::var_os("DARTER_CONFIG")
@@ -33,7 +32,7 @@ pub(super) fn token(admin_address: SocketAddr) -> Option<String> {
     // Another user could listen on the port while the agent is down, and must not get the token.
     // The agent's user is taken to be the owner of the cache directory.
     let agent_uid = fs::metadata(&config.cache.dir).ok()?.uid();
-    let listener_uids = listening::listener_user_ids(admin_address);
+    let listener_uids = sockets::listener_user_ids(admin_address);
     // If nobody listens at this moment, any user could take the port before the token is sent.
     let are_listeners_trusted = !listener_uids.is_empty()
         && listener_uids

@@ -23,12 +23,11 @@ pub struct Egress {
 }
 
 impl Egress {
-    /// Returns the `Proxy-Authorization` for plain HTTP requests to `server`.
+    /// Returns the `Proxy-Authorization` with which the agent reaches `server`.
     pub fn proxy_authorization(&self, server: &Server) -> Option<HeaderValue> {
-        let is_https = false;
         let proxy = self
             .proxies
-            .select(is_https, server.host(), server.port())?;
+            .select(server.is_https(), server.host(), server.port())?;
         proxy.basic_auth().cloned()
     }
 

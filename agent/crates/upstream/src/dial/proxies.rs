@@ -30,6 +30,8 @@ pub struct Proxies {
     /// The `no_proxy` entries with a port, which `matcher` does not support. `matcher` has all
     /// others.
     no_proxy_with_port: Vec<HostPattern>,
+    /// Whether the URL of a proxy has a user name and a password.
+    pub(crate) has_login: bool,
 }
 
 /// The reason a proxy from the environment is ignored. The agent then connects directly.
@@ -63,7 +65,8 @@ impl Proxies {
                 .iter()
                 .find_map(|name| Some((*name, read_variable(name)?)))
         };
-        let usable_proxy_url = |names: &[&'static str]| {
+        let mut has_login = false;
+        let mut usable_proxy_url = |names: &[&'static str]| {
             // An empty value disables the proxy, even if `all_proxy` is set.
             let (name, value) = first_set_variable(names)
                 .or_else(|| first_set_variable(&["all_proxy", "ALL_PROXY"]))?;
@@ -75,6 +78,7 @@ impl Proxies {
                         proxy = %proxy.uri(),
                         "registries are reached through a proxy"
                     );
+                    has_login |= proxy.basic_auth().is_some();
                     Some(value)
                 }
                 Err(error) => {
@@ -116,6 +120,7 @@ impl Proxies {
         Self {
             matcher: matcher.no(no_proxy_without_port.join(",")).build(),
             no_proxy_with_port,
+            has_login,
         }
     }
 
