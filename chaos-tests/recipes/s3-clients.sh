@@ -2,6 +2,13 @@
 # MinIO and its clients. Each read_* function writes the object $KEY to its output.
 PATH=/opt/darter-lab/s3/bin:/opt/darter-lab/s3-python/bin:$PATH
 export AWS_DEFAULT_REGION=us-east-1 AWS_EC2_METADATA_DISABLED=true
+# As in the manual, each client gets the URL by itself.
+url=${AWS_ENDPOINT_URL-}
+unset AWS_ENDPOINT_URL
+
+aws() {
+    command aws --endpoint-url "$url" "$@"
+}
 
 serve() {
     mkdir -p certs
@@ -34,8 +41,11 @@ read_boto3() {
     python -c '
 import os, sys, boto3
 from boto3.s3.transfer import TransferConfig
+from botocore.config import Config
+proxy = os.environ.pop("HTTP_PROXY", None)
+s3 = boto3.client("s3", endpoint_url=sys.argv[1], config=Config(proxies=proxy and {"http": proxy}))
 classic = TransferConfig(preferred_transfer_client="classic")
-boto3.client("s3").download_fileobj("models", os.environ["KEY"], sys.stdout.buffer, Config=classic)'
+s3.download_fileobj("models", os.environ["KEY"], sys.stdout.buffer, Config=classic)' "$url"
 }
 
 read_aws() {
@@ -43,12 +53,12 @@ read_aws() {
 }
 
 read_s5cmd() {
-    S3_ENDPOINT_URL=$AWS_ENDPOINT_URL s5cmd cat "s3://models/$KEY"
+    s5cmd --endpoint-url "$url" cat "s3://models/$KEY"
 }
 
 # Drives the library of Run:ai's streamer as for a safetensors file: the header, then the tensors.
 read_runai() {
-    RUNAI_STREAMER_S3_USE_VIRTUAL_ADDRESSING=0 python -c '
+    AWS_ENDPOINT_URL=$url RUNAI_STREAMER_S3_USE_VIRTUAL_ADDRESSING=0 python -c '
 import ctypes, importlib.util, os, sys
 name = "runai_model_streamer"
 sys.modules[name] = importlib.util.module_from_spec(importlib.util.find_spec(name))

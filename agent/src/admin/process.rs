@@ -9,7 +9,7 @@
 
 use std::ffi::OsString;
 
-use darter_common::url::{REDACTED, redact};
+use darter_common::url::{REDACTED, redact_if_url};
 use serde::Serialize;
 
 /// The variables besides darter's own that are safe to show. `HTTPS_PROXY` and the like are
@@ -56,7 +56,7 @@ fn commit<S: serde::Serializer>((): &(), serializer: S) -> Result<S::Ok, S::Erro
 
 /// Returns the command line, one argument per line.
 pub(super) fn args() -> String {
-    join_as_lines(std::env::args_os().map(|argument| redact(argument.display())))
+    join_as_lines(std::env::args_os().map(|argument| redact_if_url(&argument.to_string_lossy())))
 }
 
 /// Returns the environment as sorted `NAME=value` lines.
@@ -82,9 +82,7 @@ fn redact_variables(variables: impl Iterator<Item = (OsString, OsString)>) -> Ve
                 && !darter_config::looks_like_secret(&value.to_string_lossy());
             let is_safe = is_harmless_setting || SAFE_VARIABLES.contains(&&*name);
             let value = if is_safe {
-                // The value may be a URL with secrets in it. `redact` hides the URL's user info,
-                // its query and any token in its path, and leaves the rest readable.
-                redact(value.display())
+                redact_if_url(&value.to_string_lossy())
             } else {
                 REDACTED.to_owned()
             };
@@ -122,7 +120,7 @@ mod tests {
             ("DARTER_VERIFY", "before_stream"),
             (
                 "DARTER_REGISTRY_MIRROR_REMOTE",
-                "https://user:s3cret@registry.example.org/x@y",
+                "https://user:s3cret@registry.example.org/t/s3cret/a",
             ),
             ("PATH", "/bin:/sbin"),
             ("TZ", "UTC\nPATH=/forged"),
@@ -140,7 +138,7 @@ mod tests {
             "REGISTRY_PASSWORD=[redacted]",
             "HTTPS_PROXY=[redacted]",
             "DARTER_VERIFY=before_stream",
-            "DARTER_REGISTRY_MIRROR_REMOTE=https://[redacted]@registry.example.org/x@y",
+            "DARTER_REGISTRY_MIRROR_REMOTE=https://registry.example.org/...1003/a",
             "PATH=/bin:/sbin",
             "TZ=UTC\\nPATH=/forged",
         ] {

@@ -10,7 +10,7 @@ use darter_common::image::ImageReference;
 use darter_common::model::{self, Model};
 use darter_common::readable::{ByteSize, sanitized};
 use darter_common::terminal::{print, print_to_stderr};
-use darter_common::url::{redact, redact_password};
+use darter_common::url::{UNCLEAR_HOST_MESSAGE, has_clear_host, redact, redact_if_url};
 use darter_config::{KEPT_COPIES_MAX, host};
 use darter_exchange::command::NodeSelector;
 use darter_images::UnpackState;
@@ -113,7 +113,7 @@ pub async fn preheat(args: &PreheatArgs) -> anyhow::Result<()> {
     if let Some(notice) = &status.notice {
         print_to_stderr(&format!(
             "{}: {}",
-            shown_name(&args.what),
+            redact_if_url(&args.what),
             sanitized(notice)
         ));
     }
@@ -127,7 +127,7 @@ pub async fn preheat(args: &PreheatArgs) -> anyhow::Result<()> {
             .keep
             .map(|copies| format!(", and kept on {copies} of the nodes"));
         let kept = kept.unwrap_or_default();
-        let what = shown_name(&args.what);
+        let what = redact_if_url(&args.what);
         let received_by_this_node = ByteSize(status.done);
         lines.insert(
             0,
@@ -142,12 +142,6 @@ pub async fn preheat(args: &PreheatArgs) -> anyhow::Result<()> {
                 print_to_stderr(&format!("no other node has {labels}"))
             }
             _ => {}
-        }
-        if args.unpack && status.unpack.is_empty() {
-            print_to_stderr(
-                "the image is cached but not unpacked: this agent runs an earlier release, which \
-                 cannot unpack",
-            );
         }
     }
     for line in lines {
@@ -183,6 +177,9 @@ async fn build_request(args: &PreheatArgs) -> anyhow::Result<PreheatRequest> {
     let mut hub_settings = None;
     let mut authorization = None;
     let (kind, url) = if args.what.starts_with("http://") || args.what.starts_with("https://") {
+        if !has_clear_host(&args.what) {
+            bail!(UNCLEAR_HOST_MESSAGE);
+        }
         if may_have_secret_in_url(&args.what) {
             secret_labels.push("the URL, which may hold a password or a token,");
         }
@@ -237,11 +234,6 @@ async fn build_request(args: &PreheatArgs) -> anyhow::Result<PreheatRequest> {
     }
     if let Some(settings) = hub_settings {
         authorization = hub_authorization(settings, &args.agent).await?;
-    }
-    if args.keep.is_some() {
-        // An agent of an earlier release would silently ignore `keep`. Such an agent also lacks
-        // `/api/v1/images`, so this `GET` makes the command fail instead.
-        args.agent.get("/api/v1/images").await?;
     }
     let header = authorization.map(|value| (AUTHORIZATION.to_owned(), value.into()));
     Ok(PreheatRequest {
@@ -405,7 +397,7 @@ fn progress_message(status: &PreheatStatus) -> String {
 /// Explains a registry's 401. Many registries also send that for a missing repository.
 fn explain_refusal(image: &str, has_credentials: bool) -> String {
     let remedy = credentials_remedy(image);
-    let image = shown_name(image);
+    let image = redact_if_url(image);
     let reason = if has_credentials {
         "refused the login for"
     } else {
@@ -416,7 +408,7 @@ fn explain_refusal(image: &str, has_credentials: bool) -> String {
 
 /// Names the two ways in which a preheat gets credentials.
 fn credentials_remedy(image: &str) -> String {
-    let image = shown_name(image);
+    let image = redact_if_url(image);
     format!(
         "To give a login, pipe the password into: darter preheat {image} --username USER \
          --password-stdin. In a pod, that needs kubectl exec -i. Without a login, the agent uses \
@@ -489,43 +481,21 @@ fn ensure_secrets_stay_local(admin: SocketAddr, secret_labels: &[&str]) -> anyho
     )
 }
 
-/// Returns whether a URL has a part that the logs hide: user info, a token in its path, or a query.
-/// Servers put signatures and tokens into the query under many names, so any query counts.
+/// Returns whether a URL has a part that the logs leave out.
 fn may_have_secret_in_url(url: &str) -> bool {
-    let without_fragment = url.split('#').next().unwrap_or_default();
-    let requested = without_fragment.trim_end_matches('?');
-    // `redact` misses a password that contains a character such as `#`.
-    redact(requested) != requested || redact_password(url) != url
-}
-
-/// Hides the secrets in a command's argument. Text with a tag or a digest is taken for an image's
-/// name, which has no secrets, and is returned whole. Any other text may be a URL, even without a
-/// scheme, and is redacted.
-fn shown_name(text: &str) -> String {
-    match text.parse::<ImageReference>() {
-        Ok(image) if image.tag.is_some() || image.digest.is_some() => text.to_owned(),
-        _ => redact(redact_password(text)),
-    }
+    let url = url.trim_end_matches('?');
+    redact(url) != url
 }
 
 /// Parses a command's argument as docker would.
 pub(super) fn parse_image_reference(text: &str) -> anyhow::Result<ImageReference> {
-    text.parse()
-        .with_context(|| format!("'{}' is not the name of an image", shown_name(text)))
+    Ok(text.parse()?)
 }
 
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn the_name_of_an_image_is_shown_whole() {
-        assert_eq!(shown_name("r.example/priv/app:1"), "r.example/priv/app:1");
-        // `redact` takes the path segment after `priv` for a token, as in the URLs of packagecloud.
-        let url = "r.example/priv/s3cret/a.jar";
-        assert_eq!(shown_name(url), url.replace("s3cret", "[redacted]"));
-    }
 
     #[test]
     fn given_credentials_are_checked() {
@@ -548,7 +518,7 @@ mod tests {
             ("https://user:pa#ss@files.example/f", true),
             ("http://token@files.example", true),
             ("https://b.example/f?X-Amz-Date=a&X-Amz-Signature=b", true),
-            ("https://files.example/f@1", false),
+            ("https://files.example/f-1.zip", false),
             ("https://files.example/f?token=a", true),
             ("https://conda.example/t/token/channel/f", true),
             ("https://files.example/f?", false),

@@ -16,11 +16,10 @@ mod tests;
 
 use std::process::ExitCode;
 
-use darter_common::host::HostPort;
 use darter_common::image::ImageReference;
 use darter_common::readable::sanitized_json;
 use darter_common::terminal::{print, print_to_stderr};
-use darter_common::url::{REDACTED, redact, redact_password};
+use darter_common::url::{has_clear_host, redact, redact_except_path, redact_if_url};
 use darter_exchange::pull::DownloadSummary;
 use darter_tools::admin_client::AdminArgs;
 use serde_json::Value;
@@ -52,7 +51,7 @@ pub struct WhyArgs {
 /// # Errors
 /// Fails if the name is malformed, or if a request to the agent fails.
 pub async fn why(args: &WhyArgs) -> anyhow::Result<ExitCode> {
-    let what = as_recorded(&args.what);
+    let what = as_recorded(&args.what)?;
     let query = parse_name(&what).map_err(anyhow::Error::msg)?;
     if args.json {
         let mut pulls: Vec<Value> = parse(&args.agent.get("/api/v1/pulls").await?)?;
@@ -66,38 +65,26 @@ pub async fn why(args: &WhyArgs) -> anyhow::Result<ExitCode> {
     Ok(print(&format_report(&what, &query, &view, args.verbose)))
 }
 
-/// Returns a name in the form in which agents record it, with the recognised secrets removed.
-fn as_recorded(name: &str) -> String {
-    // An image's name is recorded as it is, even if a part of it resembles a secret.
-    if name.parse::<ImageReference>().is_ok() {
-        return name.to_owned();
+/// Returns a name in the form in which agents record it, which has no secrets.
+fn as_recorded(name: &str) -> anyhow::Result<String> {
+    // The digest may be abbreviated, so this is not yet the name of an image.
+    if let Some((image, digest)) = name.rsplit_once("@sha")
+        && digest.chars().all(|c| c.is_ascii_hexdigit() || c == ':')
+        && image.parse::<ImageReference>().is_ok()
+    {
+        return Ok(name.to_owned());
     }
-    let name = if may_have_password(name) {
-        redact_password(name)
-    } else {
-        name.to_owned()
+    let recorded = match Url::parse(name) {
+        // `darter get` normalises a URL in the same way.
+        Ok(url) if matches!(url.scheme(), "http" | "https") => redact(url),
+        Ok(url) if url.scheme() == "s3" => redact_except_path(name),
+        _ => redact_if_url(name),
     };
-    let name = match Url::parse(&name) {
-        // `darter get` normalises a URL in the same way, and its requests have no fragment.
-        Ok(mut url) if matches!(url.scheme(), "http" | "https") => {
-            url.set_fragment(None);
-            redact(url)
-        }
-        _ => redact(name),
-    };
-    // A recorded URL has no user info.
-    name.replacen(&format!("{REDACTED}@"), "", 1)
-}
-
-/// Returns whether the text before a URL's path has a colon that does not introduce a port. A
-/// password may contain `/` or `#`, so a URL parser may not find the end of the user info.
-fn may_have_password(url: &str) -> bool {
-    let without_scheme = url
-        .split_once("://")
-        .filter(|(scheme, _)| !scheme.contains(':'))
-        .map_or(url, |(_, rest)| rest);
-    let authority = without_scheme.split('/').next().unwrap_or_default();
-    authority.contains(':') && authority.parse::<HostPort>().is_err()
+    anyhow::ensure!(
+        recorded == name || has_clear_host(&recorded),
+        "expected an image, a file's URL, hf://ORG/MODEL, s3://BUCKET/KEY or a digest"
+    );
+    Ok(recorded)
 }
 
 /// Fetches the records of all nodes. An agent of an earlier release can only return its own node's

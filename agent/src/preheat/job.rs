@@ -12,7 +12,7 @@ use darter_common::headers::FILE_REQUEST_HEADER;
 use darter_common::model::{FilePatterns, Model};
 use darter_common::readable::abbreviated_list;
 use darter_common::registry::{RegistryPath, Resource, sibling_url};
-use darter_common::url::redact;
+use darter_common::url::{UNCLEAR_HOST_MESSAGE, has_clear_host, redact};
 use darter_config::KEPT_COPIES_MAX;
 use darter_exchange::command::{CommandReport, Commander, NodeSelector};
 use darter_exchange::gossip::Member;
@@ -257,7 +257,8 @@ impl PreheatJob {
         let url = || {
             let url: Uri = request.url.parse().map_err(|_| "url is not a valid URL")?;
             match url.scheme_str() {
-                Some("http" | "https") => Ok(url),
+                Some("http" | "https") if has_clear_host(&request.url) => Ok(url),
+                Some("http" | "https") => Err(UNCLEAR_HOST_MESSAGE),
                 _ => Err("url must use http or https"),
             }
         };

@@ -40,6 +40,8 @@ struct GatedHub {
     refusal: Option<Vec<u8>>,
     hanging_requests: usize,
     answered_version: u8,
+    /// Whether a listing's link to its next page repeats the client's token.
+    links_with_token: bool,
 }
 
 fn commit(version: u8) -> String {
@@ -91,7 +93,11 @@ impl GatedHub {
         } else if path.ends_with("/gateway") {
             reply(200, &json, br#"{"error": "login required"}"#)
         } else if seen.path.contains("/tree/") {
-            let next = format!("<{path}?recursive=true&cursor=2>; rel=\"next\"");
+            let login = self
+                .links_with_token
+                .then(|| format!("&key={}", token.replace(' ', "+")));
+            let login = login.unwrap_or_default();
+            let next = format!("<{path}?recursive=true&cursor=2{login}>; rel=\"next\"");
             let headers = [json[0], ("link", &next)];
             let hash = if is_member { "7" } else { "*" }.repeat(64);
             reply(
@@ -283,8 +289,8 @@ async fn a_model_loads_on_any_node_for_the_clients_that_the_hub_has_let_in() {
     for client in [VISITOR, NOBODY] {
         get(&stage, 1, &at_main(CARD), client).await.unwrap();
     }
-    let listing = format!("api/models/{NAME}/tree/{}?recursive=true", commit(1));
-    get(&stage, 1, &listing, VISITOR).await.unwrap();
+    let listing_path = format!("api/models/{NAME}/tree/{}?recursive=true", commit(1));
+    get(&stage, 1, &listing_path, VISITOR).await.unwrap();
     // This client has downloaded no long file itself.
     get(&stage, 1, &at_main("config.json"), COLLEAGUE)
         .await
@@ -296,7 +302,7 @@ async fn a_model_loads_on_any_node_for_the_clients_that_the_hub_has_let_in() {
     .await;
     stage.restart_all(|_| {}).await;
     for at in [2, 0] {
-        let listing = get(&stage, at, &listing, MEMBER).await.unwrap();
+        let listing = get(&stage, at, &listing_path, MEMBER).await.unwrap();
         assert!(!listing.contains(&b'*'), "a visitor's masked hashes");
         assert_eq!(
             snapshot(&stage, at, MEMBER).await,
@@ -313,6 +319,7 @@ async fn a_model_loads_on_any_node_for_the_clients_that_the_hub_has_let_in() {
                 get(&stage, at, &at_main(CARD), client).await,
                 Ok(content(CARD, 1))
             );
+            assert_eq!(get(&stage, at, &listing_path, client).await, Err(429));
             for file in &FILES[1..] {
                 assert_eq!(
                     get(&stage, at, &at_main(file), client).await,
@@ -398,4 +405,20 @@ async fn a_login_page_in_the_place_of_a_listing_is_no_grant() {
     })
     .await;
     assert_eq!(get(&stage, 0, &listing, stranger).await, Err(429));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_listing_that_links_with_one_clients_token_reaches_no_other_client() {
+    let (stage, hub, _server) = start(2).await;
+    hub.lock().unwrap().links_with_token = true;
+    let config = format!("{NAME}/resolve/main/config.json");
+    let listing = format!("api/models/{NAME}/tree/{}?recursive=true", commit(0));
+    get(&stage, 0, &config, MEMBER).await.unwrap();
+    get(&stage, 0, &listing, COLLEAGUE).await.unwrap();
+    hub.lock().unwrap().is_down = true;
+    wait::until("the login is known", async || {
+        get(&stage, 1, &config, MEMBER).await.is_ok()
+    })
+    .await;
+    assert_eq!(get(&stage, 1, &listing, MEMBER).await, Err(429));
 }

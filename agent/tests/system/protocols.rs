@@ -301,6 +301,54 @@ async fn a_proxy_client_and_a_preheat_pull_through_the_cache_and_push_past_it() 
     assert!(logins(&named) >= passed.len() && logins(&cache) == 0);
 }
 
+/// Like `token_registry`, but a token opens only its scope, which must lie in the project `hub`.
+fn project_cache(seen: &SeenRequest) -> ScriptedReply {
+    let Some(query) = seen.path.strip_prefix("/token") else {
+        return match seen.header("authorization") {
+            Some("Bearer other") => say(seen, 401, &[("www-authenticate", "Basic")], ""),
+            _ => token_registry(seen),
+        };
+    };
+    let query = form_urlencoded::parse(query.trim_start_matches('?').as_bytes());
+    let parameters = query.chain(form_urlencoded::parse(&seen.body));
+    let scopes = Vec::from_iter(parameters.filter(|(name, _)| name == "scope"));
+    let mut scopes = scopes.iter().flat_map(|(_, scopes)| scopes.split(' '));
+    if scopes.all(|scope| scope == "repository:hub/app:pull") {
+        token_registry(seen)
+    } else {
+        say(seen, 200, &[], r#"{"token": "other"}"#)
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_mirror_clients_token_opens_the_project_of_the_cache() {
+    let mut stage = stage(json!([])).await;
+    let cache = stage.origin(project_cache).await;
+    let entry = json!({"insecure_http": true, "via": cache.url("/v2/hub")});
+    stage
+        .restart_all(|config| config["registries"]["front.example"] = entry.clone())
+        .await;
+    let way = stage.mirror(0);
+    let manifest = "/v2/app/manifests/1?ns=front.example";
+    // docker and podman are challenged at the root. containerd adds the challenge's scope.
+    for (challenged, scopes) in [
+        ("/v2/?ns=front.example", "scope=repository:app:pull"),
+        (
+            manifest,
+            "scope=repository:app:pull&scope=repository:hub/app:pull",
+        ),
+    ] {
+        let challenge = wire::get(&way, challenged, &[]).await;
+        let realm = challenge.header("www-authenticate").split('"').nth(1);
+        let realm: http::Uri = realm.unwrap().parse().unwrap();
+        let token = wire::get(&way, &format!("{}?{scopes}", realm.path()), &[]).await;
+        assert_eq!(token.whole().await, r#"{"token": "anybody"}"#, "{scopes}");
+    }
+    // A gateway's client has fetched its token without the agent.
+    let headers = [("authorization", "Bearer other"), ("via", "1.1 gateway")];
+    assert_eq!(wire::get(&way, manifest, &headers).await.status, 200);
+}
+
 /// Returns a registry that does as `state` says: it serves the manifest of that version, fails, or
 /// redirects to a sign-in page on its own host or on one that is down.
 fn moody(state: &Arc<Mutex<&'static str>>) -> impl Fn(&SeenRequest) -> ScriptedReply + use<> {

@@ -8,8 +8,12 @@ use crate::{wait, wire};
 
 const SECRET: &str = "pl4nted";
 
-/// Paths with a token. The second resembles a registry's.
-const FOLDERS: [&str; 2] = ["/t/pl4nted/channel", "/F/feed/auth/pl4nted/api/v2/package"];
+/// Paths with a token. The second resembles a registry's, and the third follows no convention.
+const FOLDERS: [&str; 3] = [
+    "/t/pl4nted/channel",
+    "/F/feed/auth/pl4nted/api/v2/package",
+    "/pl4nted",
+];
 
 const ROUTES: [&str; 8] = [
     "/metrics",
@@ -94,6 +98,20 @@ async fn secrets_in_urls_are_shown_nowhere() {
             assert_eq!(has_failed, name == "gone", "{url}: {why:?}");
             outputs.push(why);
         }
+        let address = source.address;
+        for url in [
+            format!("http://{address}/gone&jwt={SECRET}"),
+            format!("http://{address}/gone%3Ftoken={SECRET}"),
+            format!("http://bob:{SECRET}/{address}/gone"),
+            format!("http://{SECRET}/x@{address}/gone"),
+        ] {
+            let mut get = command(program());
+            get.current_dir(folder.path()).args(["get", &url]);
+            get.args(["--agent", &agent.addresses().proxy.to_string()]);
+            outputs.push(get.output().await.unwrap());
+            outputs.push(run(agent, &["preheat", &url]).await);
+            outputs.push(run(agent, &["why", &url]).await);
+        }
         let small = wire::get(&stage.mirror(at), "/hf/org/model/resolve/main/small", &[]).await;
         assert_eq!(small.whole().await, "small");
         outputs.push(run(agent, &["status"]).await);
@@ -104,13 +122,13 @@ async fn secrets_in_urls_are_shown_nowhere() {
         String::from_utf8(bodies.collect()).unwrap()
     };
     wait::until("a trace names the file", async || {
-        traces().contains("/channel/large")
+        traces().contains("/large")
     })
     .await;
     let mut texts = vec![traces()];
     texts.extend(outputs.iter().map(|output| format!("{output:?}")));
     for agent in stage.agents() {
-        assert!(log(agent).contains("/t/[redacted]/channel/large"));
+        assert!(log(agent).contains("/...567b/large"));
         texts.push(log(agent));
         for route in ROUTES {
             texts.push(admin(agent, route).await.unwrap().1);

@@ -61,7 +61,12 @@ impl AgentPort {
             Self::Gossip => 6005,
             Self::Mirror(site) => 6100 + site as u16,
         };
-        (layout.ip(2 + node as u8), port).into()
+        // The logins for an address belong to one source.
+        let first_octet = match self {
+            Self::Mirror(Site::Files) => 240,
+            _ => 2,
+        };
+        (layout.ip(first_octet + node as u8), port).into()
     }
 }
 

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use futures_util::future::LocalBoxFuture;
-use http::header::HOST;
+use http::header::{HOST, LINK};
 use http::response::Parts;
 use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, Uri};
 use http_body_util::{BodyExt as _, Full};
@@ -179,7 +179,14 @@ impl<'a> Wire<'a> {
         let link = self.link.as_ref()?;
         let request = request.clone().map(|()| Full::default());
         let response = timeout(PATIENCE, link.send(to, request)).await.ok()?;
-        let (head, mut incoming) = response.ok()?.into_parts();
+        let (mut head, mut incoming) = response.ok()?.into_parts();
+        if let Some(next_page) = head.headers.get_mut(LINK) {
+            let resolved = next_page
+                .to_str()
+                .ok()?
+                .replace(HUB_NAME, &to.ip().to_string());
+            *next_page = resolved.parse().ok()?;
+        }
         // Clients join the values of a repeated header, and no source repeats one.
         let repeated = |name: &&_| head.headers.get_all(*name).iter().count() > 1;
         assert_eq!(head.headers.keys().find(repeated), None);
@@ -246,6 +253,9 @@ impl<'a> Wire<'a> {
     }
 }
 
+/// The agent's name for the clients of `/hf`, whose logins would otherwise belong to the index.
+const HUB_NAME: &str = "localhost";
+
 type SocketResult = Result<Response<Incoming>, Box<dyn Error>>;
 
 impl AgentLink {
@@ -288,9 +298,14 @@ async fn exchange(
     let (mut sender, connection) =
         hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
     tokio::spawn(connection.with_upgrades());
-    request
-        .headers_mut()
-        .insert(HOST, host.to_string().parse()?);
+    let is_for_hub =
+        request.uri().authority().is_none() && request.uri().path().starts_with("/hf/");
+    let name = if is_for_hub {
+        format!("{HUB_NAME}:{}", host.port())
+    } else {
+        host.to_string()
+    };
+    request.headers_mut().insert(HOST, name.parse()?);
     Ok(sender.send_request(request).await?)
 }
 

@@ -26,7 +26,7 @@ const SEGMENT_ESCAPES: &AsciiSet = &NON_ALPHANUMERIC
 
 /// The kinds of repository. The first, `models`, is the default. The URL of a file names the kind
 /// of its repository, unless that is `models`.
-const KINDS: [&str; 4] = ["models", "datasets", "spaces", "kernels"];
+pub(crate) const KINDS: [&str; 4] = ["models", "datasets", "spaces", "kernels"];
 
 /// The hub's limit for the name of an organisation or a repository.
 const NAME_BYTES_MAX: usize = 96;

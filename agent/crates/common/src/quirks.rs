@@ -66,6 +66,9 @@ pub enum Quirk {
     /// The client does not trust the CAs in `certs.d`, its directory of TLS settings for
     /// registries, when it fetches tokens.
     IgnoresCertsDForTokens,
+    /// The client sends a login only to the URL that it was given for, and reads `.netrc` only on
+    /// request.
+    IgnoresNetrc,
     /// The client speaks S3, whether or not it signs its requests.
     SpeaksS3,
     /// The client closes a connection on which less than one byte per second arrives. It accepts
@@ -163,6 +166,16 @@ const PROGRAMS: [(&str, &[Quirk]); 26] = [
 /// The `User-Agent` prefixes of the remaining S3 clients: the other AWS SDKs, and MinIO's.
 const S3_CLIENTS: [&str; 2] = ["aws-", "MinIO"];
 
+/// The `User-Agent` prefixes of the clients that keep their logins by URL or by repository.
+const CLIENTS_WITHOUT_NETRC: [&str; 6] = [
+    "Apache-Maven/",
+    "Gradle/",
+    "darter/",
+    "npm/",
+    "pnpm/",
+    "yarn/",
+];
+
 /// The programs and libraries that must fetch tokens at their registry's realm. They match anywhere
 /// in a `User-Agent`.
 const REGISTRY_REALM_CLIENTS: [&str; 6] = [
@@ -235,6 +248,12 @@ impl Quirks {
             .any(|prefix| user_agent.starts_with(prefix))
         {
             quirks.insert(SpeaksS3);
+        }
+        if CLIENTS_WITHOUT_NETRC
+            .iter()
+            .any(|prefix| user_agent.starts_with(prefix))
+        {
+            quirks.insert(IgnoresNetrc);
         }
         if REGISTRY_REALM_CLIENTS
             .iter()

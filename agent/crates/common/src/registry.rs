@@ -9,7 +9,7 @@ use darter_tracker::{Digest, TaskId};
 use http::Uri;
 
 use crate::dot_segments::has_dot_segments;
-use crate::url::redact;
+use crate::url::shown_path;
 
 /// `/v2` without a final slash. By itself it parses as `Resource::Other`, and only `/v2/` parses as
 /// `Resource::Root`.
@@ -123,16 +123,14 @@ impl RegistryPath {
         }
     }
 
-    /// Returns the repository's name with its `host`, for display. A secret in the prefix, such as
-    /// an access token, is redacted. The form is `<host>/` and then
-    /// [`Self::repository_with_path_prefix`], which gives `example.org/app`, or
-    /// `example.org//api/v2/app` with the prefix `/api`.
+    /// Returns the repository's name with its `host`, for display, such as `example.org/app`. A
+    /// prefix may hold a token, and is shortened as in [`shown_path`]. The prefix `/api` gives
+    /// `example.org//api/v2/app`.
     #[must_use]
     pub fn display_repository(&self, host: &str) -> String {
-        let host_and_prefix = redact(format_args!("{host}{}", self.prefix));
-        match host_and_prefix.split_once('/') {
-            Some((_, prefix)) => format!("{host}//{prefix}{API_FOLDER}{}", self.name),
-            None => format!("{host}/{}", self.name),
+        match shown_path(&self.prefix).as_str() {
+            "" => format!("{host}/{}", self.name),
+            prefix => format!("{host}/{prefix}{API_FOLDER}{}", self.name),
         }
     }
 

@@ -1,248 +1,236 @@
-//! Hides the secrets in a URL or path, for logs, errors, traces and the admin port.
+//! Shows URLs in logs, errors, traces and the admin port.
+//!
+//! Any part of a URL may be a secret, so nothing here searches for secrets. A URL is parsed, and
+//! only the parts that are known to be names are shown. A text that does not parse is not shown.
 
-/// The placeholder for a secret.
+use std::fmt::Display;
+
+use percent_encoding::percent_decode_str;
+
+use crate::hash::sha256;
+use crate::host::HostPort;
+use crate::image::ImageReference;
+use crate::model::{self, Model};
+use crate::registry::{API_ROOT_PATH, RegistryPath};
+
+/// The placeholder for a text that is not shown.
 pub const REDACTED: &str = "[redacted]";
 
-/// The endings of the names of query parameters that usually hold a secret, such as `access_token`.
-const SECRET_NAME_ENDINGS: [&str; 6] = ["token", "key", "secret", "password", "sig", "signature"];
+/// The error for a URL that fails [`has_clear_host`].
+pub const UNCLEAR_HOST_MESSAGE: &str = "expected a URL such as https://example.org/file. Write / as \
+                                        %2F in a password, and @ as %40 in a path";
 
-/// Hides the user info, the query and any token in the path. A fragment and path parameters are
-/// hidden too. `url` is a whole URL, a host with a path, or a path. User info is recognised only
-/// after `//`. A secret in a query that begins with `&` by mistake, as in `/file&token=abc`, is
-/// hidden too.
+/// Stands for the omitted part of a path. A short hash of that part follows.
+const ELLIPSIS: &str = "...";
+
+/// These hex digits tell two folders apart, but are too few to confirm a guess of a secret.
+const HASH_DIGITS: usize = 4;
+
+/// The length of `safetensors`. The last part of a JSON Web Token is longer.
+const EXTENSION_BYTES_MAX: usize = 11;
+
+/// The longest file name without an extension that is shown, such as `kubectl`. It must consist of
+/// small letters, which leaves too few combinations for a token.
+const WORD_BYTES_MAX: usize = 8;
+
+/// The parts of a URL that may be shown, or that say what is left out.
+struct UrlParts<'a> {
+    /// Includes `://`, and may be empty.
+    scheme: &'a str,
+    /// Includes the port, and is empty if the text is only a path.
+    host: &'a str,
+    path: &'a str,
+    has_query: bool,
+}
+
+impl<'a> UrlParts<'a> {
+    fn parse(text: &'a str) -> Option<Self> {
+        let scheme_length = text
+            .split_once("://")
+            .filter(|(scheme, _)| scheme.bytes().all(|byte| byte.is_ascii_alphanumeric()))
+            .map_or(0, |(scheme, _)| scheme.len() + "://".len());
+        let (scheme, rest) = text.split_at(scheme_length);
+        let (authority, rest) = rest.split_at(rest.find(['/', '?', '#']).unwrap_or(rest.len()));
+        let host = authority.rsplit('@').next()?;
+        let is_only_path = scheme.is_empty() && authority.is_empty();
+        if !is_only_path && is_cut_off_login(&parse_host(host)?, rest) {
+            return None;
+        }
+        let (path, after_path) = rest.split_at(rest.find(['?', '#']).unwrap_or(rest.len()));
+        Some(Self {
+            scheme,
+            host,
+            path,
+            has_query: after_path.starts_with('?'),
+        })
+    }
+
+    fn with_path(&self, path: &str) -> String {
+        let Self { scheme, host, .. } = self;
+        if self.has_query {
+            format!("{scheme}{host}{path}?{REDACTED}")
+        } else {
+            format!("{scheme}{host}{path}")
+        }
+    }
+}
+
+/// Returns the host of a URL and the name of what it leads to: a file, an image or a model. The
+/// rest of the path becomes a short hash, as in `https://files.example/...3fa9/app.zip`.
 ///
-/// A token in a path is recognised only if it is a JSON Web Token, or stands where a known service
-/// puts its tokens.
+/// `url` is a whole URL, a host with a path, or a path. A result stays the same if it is redacted
+/// again, so users can pass it to `darter why`.
 #[must_use]
-pub fn redact(url: impl std::fmt::Display) -> String {
+pub fn redact(url: impl Display) -> String {
     let url = url.to_string();
-    let (before_query, query_and_fragment) =
-        url.split_at(url.find(['?', '#']).unwrap_or(url.len()));
-    let segments: Vec<&str> = before_query.split('/').collect();
-    let v2_index = segments.iter().position(|segment| *segment == "v2");
-    let hide = |(index, segment): (usize, &&str)| {
-        let before = &segments[..index];
-        let after = &segments[index + 1..];
-        let is_after_v2 = v2_index.is_some_and(|v2_index| v2_index < index);
-        // The segment after `//` is the authority, which may begin with user info.
-        if let ([.., _, ""], Some((_, host))) = (before, segment.rsplit_once('@')) {
-            return format!("{REDACTED}@{host}");
-        }
-        if !segment.is_empty() && is_token(before, segment, after, is_after_v2) {
-            return REDACTED.to_owned();
-        }
-        match segment.split_once(';') {
-            // A path parameter, such as a servlet's jsessionid.
-            Some((name, _)) => format!("{name};{REDACTED}"),
-            None => (*segment).to_owned(),
-        }
+    let Some(parts) = UrlParts::parse(&url) else {
+        return REDACTED.to_owned();
     };
-    let segments: Vec<String> = segments.iter().enumerate().map(hide).collect();
-    let before_query = segments.join("/");
-    // This must follow the hiding of the user info, because a password may contain `&` and `=`.
-    if let Some(path) = before_mistyped_query(&before_query) {
-        return format!("{path}&{REDACTED}");
+    if parts.scheme == "https://" && url.starts_with(&format!("{}/", model::PUBLIC_HUB_URL)) {
+        // The public hub's paths are names, and its errors link to them.
+        return parts.with_path(parts.path);
     }
-    match query_and_fragment.get(..1) {
-        Some(mark) => format!("{before_query}{mark}{REDACTED}"),
-        None => before_query,
-    }
+    parts.with_path(&shown_path(parts.path))
 }
 
-/// Returns the text before the first `&NAME=` whose name is that of a secret. Other names are left
-/// alone, because valid paths have them, such as `/tiles/x=1&y=2`.
-fn before_mistyped_query(url: &str) -> Option<&str> {
-    let mut length = 0;
-    for (index, parameter) in url.split('&').enumerate() {
-        let name = parameter.split_once('=').map_or("", |(name, _)| name);
-        let name = name.to_ascii_lowercase();
-        let is_secret = SECRET_NAME_ENDINGS.iter().any(|end| name.ends_with(end));
-        if index > 0 && is_secret && !name.contains('/') {
-            return Some(&url[..length - "&".len()]);
-        }
-        length += parameter.len() + "&".len();
-    }
-    None
-}
-
-/// Hides `USER:PASSWORD` in a URL or an image's name that may be invalid. Unlike [`redact`], this
-/// needs no scheme, and allows any character in the password. A password that begins with a port
-/// number and `/` is taken for a port and a path, and stays.
+/// Like [`redact`], for a URL whose whole path is known to be a name: that of an S3 object, or the
+/// root of a registry's API.
 #[must_use]
-pub fn redact_password(name: &str) -> String {
-    let start = name
-        .split_once("://")
-        .filter(|(scheme, _)| !scheme.contains([':', '@']))
-        .map_or(0, |(scheme, _)| scheme.len() + "://".len());
-    let (scheme, rest) = name.split_at(start);
-    let is_digest = |text: &str| text.starts_with("sha256:") || text.starts_with("sha512:");
-    let last_split = rest
-        .rmatch_indices('@')
-        .map(|(at, _)| (&rest[..at], &rest[at + 1..]))
-        .find(|(_, after)| !is_digest(after));
-    match last_split {
-        Some((before, after)) if is_user_and_password(before) => {
-            // If the `@` follows a `?`, the text after the `@` may be the rest of a query, and so
-            // is hidden too.
-            if before.contains('?') {
-                format!("{scheme}{REDACTED}")
-            } else {
-                format!("{scheme}{REDACTED}@{after}")
-            }
-        }
-        _ => name.to_owned(),
+pub fn redact_except_path(url: impl Display) -> String {
+    let url = url.to_string();
+    UrlParts::parse(&url).map_or(REDACTED.to_owned(), |parts| parts.with_path(parts.path))
+}
+
+/// Returns a value that a user has typed, such as an argument or a setting. It is redacted if it
+/// may be meant as a URL.
+#[must_use]
+pub fn redact_if_url(text: &str) -> String {
+    let may_be_url = text.contains(['@', '?', '&'])
+        || text.contains("://")
+        || text.starts_with("http:")
+        || text.starts_with("https:");
+    if may_be_url && !is_image_or_model(text) {
+        redact(text)
+    } else {
+        text.to_owned()
     }
 }
 
-/// Applies [`redact_password`] to each word of a message. A word ends at a space, a newline or a
-/// quotation mark, so a password that contains one of these may stay visible.
-#[must_use]
-pub fn redact_passwords_in(text: &str) -> String {
-    let words = text.split_inclusive([' ', '\n', '\'', '"']);
-    words.map(redact_password).collect()
-}
-
-/// Returns whether the text before an `@` is `USER:PASSWORD`, as opposed to `HOST:PORT/PATH`.
-fn is_user_and_password(before: &str) -> bool {
-    let Some((_, password)) = before.split_once(':') else {
-        return false;
-    };
-    let is_port_and_path = password
-        .split_once('/')
-        .is_some_and(|(port, _)| port.parse::<u16>().is_ok());
-    !is_port_and_path
-}
-
-/// Applies [`redact`] to each URL or path in a text, such as a server's error page.
+/// Redacts each word of a server's text that may repeat a part of the request's URL.
 #[must_use]
 pub fn redact_urls_in(text: &str) -> String {
-    let hide = |word: &str| {
-        let url = word.trim_end();
-        if url.contains('/') {
-            redact(url) + &word[url.len()..]
+    let shown_word = |word: &str| {
+        let inner = word.trim_matches(|c: char| c.is_whitespace() || "\"'`()<>,.:;?".contains(c));
+        if inner.contains(['/', '@', '=', '%']) && !is_image_or_model(inner) {
+            let shown = if inner.contains('/') {
+                redact(inner)
+            } else {
+                REDACTED.to_owned()
+            };
+            word.replacen(inner, &shown, 1)
         } else {
             word.to_owned()
         }
     };
     text.split_inclusive(char::is_whitespace)
-        .map(hide)
+        .map(shown_word)
         .collect()
 }
 
-/// Returns whether a path segment is a token, judging by its start and the segments around it.
-/// `is_after_v2` says whether `before` has the segment `v2`.
-fn is_token(before: &[&str], segment: &str, after: &[&str], is_after_v2: bool) -> bool {
-    let is_in_image_repository = is_after_v2 && matches!(after, [.., "blobs" | "manifests", _]);
-    match before {
-        // An image repository's name may have any of the segments that the other arms look for.
-        _ if is_in_image_repository => false,
-        // Debian sorts packages by their first letter, as in `/pool/main/t/tzdata`. So here a
-        // package's name follows `t`, and not a conda token as in the next arm.
-        [.., "pool", _, "t"] => false,
-        // The token follows `t` for conda, `priv` for packagecloud, and `auth` for MyGet.
-        [.., "t" | "priv"] | [.., "F", _, "auth"] => true,
-        // Oracle's object storage has pre-authenticated URLs of the shape `/p/TOKEN/n/NAMESPACE`.
-        [.., "p"] if after.first() == Some(&"n") => true,
-        // Cloudsmith's token follows the host. A URL without a token has `public` or `basic` there.
-        [.., authority]
-            if matches!(
-                authority.rsplit('@').next(),
-                Some("dl.cloudsmith.io" | "dl.cloudsmith.io:443")
-            ) =>
-        {
-            !matches!(segment, "public" | "basic")
-        }
-        // A JSON Web Token begins with `{"` in base64.
-        _ => segment.starts_with("eyJ"),
+/// Returns whether a URL has exactly one reading, with a valid host. Any other URL must not be
+/// requested, because the errors of DNS and of connections would show its supposed host.
+#[must_use]
+pub fn has_clear_host(url: &str) -> bool {
+    UrlParts::parse(url).is_some_and(|parts| !parts.host.is_empty())
+}
+
+/// Returns what [`redact`] shows of a path.
+#[must_use]
+pub fn shown_path(path: &str) -> String {
+    let trimmed = path.trim_end_matches('/');
+    let (omitted, name) = trimmed.split_at(start_of_name(trimmed));
+    let final_slashes = &path[trimmed.len()..];
+    let is_hash =
+        |text: &str| text.len() == HASH_DIGITS && text.bytes().all(|byte| byte.is_ascii_hexdigit());
+    let old_hash = omitted
+        .strip_prefix('/')
+        .and_then(|omitted| omitted.strip_prefix(ELLIPSIS));
+    if omitted.is_empty() || old_hash.is_some_and(is_hash) {
+        return path.to_owned();
     }
+    let digest = sha256(omitted).to_string();
+    let hash = &digest[digest.len() - HASH_DIGITS..];
+    format!("/{ELLIPSIS}{hash}{name}{final_slashes}")
+}
+
+fn parse_host(text: &str) -> Option<HostPort> {
+    // A URL may name an absolute host, or have an empty port.
+    let text = text.replacen(".:", ":", 1);
+    text.trim_end_matches(['.', ':']).parse().ok()
+}
+
+/// Returns whether a `/`, `?` or `#` in a login may have ended the URL's authority early, as in
+/// `https://to/ken@files.example/f`. `rest` is the text after the supposed `host`.
+fn is_cut_off_login(host: &HostPort, rest: &str) -> bool {
+    let is_qualified = |host: &str| host.contains(['.', ':']) || host == "localhost";
+    let begins_with_host = |text: &str| {
+        text.split_once('/')
+            .is_some_and(|(host, _)| is_qualified(host) && parse_host(host).is_some())
+    };
+    !is_qualified(&host.host) && rest.split('@').skip(1).any(begins_with_host)
+}
+
+fn is_image_or_model(text: &str) -> bool {
+    text.parse::<ImageReference>().is_ok() || text.parse::<Model>().is_ok()
+}
+
+/// Returns the offset from which a path names an image, a model or a file. That is the path's
+/// length if it ends in no such name.
+fn start_of_name(path: &str) -> usize {
+    if let Some(registry_path) = RegistryPath::parse(path)
+        && (registry_path.is_blob_or_manifest() || path == API_ROOT_PATH)
+    {
+        return registry_path.prefix.len();
+    }
+    let mut offsets = path.match_indices('/').map(|(offset, _)| offset);
+    if let Some(offset) = offsets.find(|at| is_hub_path(&path[*at..])) {
+        return offset;
+    }
+    match path.rsplit_once('/') {
+        // After `&`, the last segment may be the end of a query whose `?` is missing.
+        Some((folder, name)) if is_file_name(name) && !folder.contains('&') => folder.len(),
+        _ => path.len(),
+    }
+}
+
+/// Returns whether a path, relative to a model hub's URL, is that of a file or of an API call.
+fn is_hub_path(path: &str) -> bool {
+    let segments: Vec<&str> = path.split('/').skip(1).collect();
+    let has_form = match segments[..] {
+        [_, _, "resolve", _, _, ..] => true,
+        [kind, _, _, "resolve", _, _, ..]
+        | ["api", "resolve-cache", kind, _, ..]
+        | ["api", kind, _, ..] => model::KINDS.contains(&kind),
+        _ => false,
+    };
+    // A revision may have escaped slashes.
+    let decoded = percent_decode_str(path).decode_utf8_lossy();
+    has_form && decoded.split('/').all(has_only_name_characters)
+}
+
+fn is_file_name(segment: &str) -> bool {
+    let name = percent_decode_str(segment).decode_utf8_lossy();
+    let has_form = match name.rsplit_once('.') {
+        Some((_, extension)) => (1..=EXTENSION_BYTES_MAX).contains(&extension.len()),
+        None => name.len() <= WORD_BYTES_MAX && name.bytes().all(|byte| byte.is_ascii_lowercase()),
+    };
+    has_form && has_only_name_characters(&name)
+}
+
+fn has_only_name_characters(text: &str) -> bool {
+    text.chars()
+        .all(|c| c.is_alphanumeric() || "._-+~ ".contains(c))
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn passwords_in_invalid_input_are_hidden() {
-        for (text, expected) in [
-            (
-                "'a:pw@host/app:1' is wrong",
-                "'[redacted]@host/app:1' is wrong",
-            ),
-            ("a:pw@host/app@sha256:ab", "[redacted]@host/app@sha256:ab"),
-            (
-                "a:pw@host/f?next=https://x",
-                "[redacted]@host/f?next=https://x",
-            ),
-            (
-                "htp://a:p#w/@x@host:99999/f",
-                "htp://[redacted]@host:99999/f",
-            ),
-            (
-                r#"registries."a:pw@host""#,
-                r#"registries."[redacted]@host""#,
-            ),
-        ] {
-            assert_eq!(redact_passwords_in(text), expected);
-        }
-        assert_eq!(redact_password("a:it's me@host/f"), "[redacted]@host/f");
-        let with_query = "https://a:pw@host/f?mail=b@example.org&token=t";
-        assert_eq!(redact_password(with_query), "https://[redacted]");
-        for text in ["app:1@sha256:ab", "http://h:80/@scope/p", "hf://a/b@main"] {
-            assert_eq!(redact_passwords_in(text), text);
-        }
-    }
-
-    #[test]
-    fn secrets_are_hidden_and_nothing_else() {
-        // Each `{}` stands for a secret.
-        for template in [
-            "/t/{}/channel/linux-64/a.conda",
-            "https://{}@dl.cloudsmith.io/{}/org/repo/a.deb",
-            "conda.example:8080/api/t/{}",
-            "https://conda.example/t/{}/v2/a/blobs/b",
-            "https://conda.example/v2/t/{}/a.conda",
-            "https://{}@example.org/a@b?{}",
-            "https://example.org/a;{}/b#{}",
-            "https://packagecloud.io/priv/{}/user/repository/maven2/a.jar",
-            "https://www.myget.org/F/feed/auth/{}/api/v2",
-            "https://objectstorage.example/p/{}/n/space/b/bucket/o/a",
-            "dl.cloudsmith.io/{}/owner/repository/a.whl",
-            "/pypi/files/dl.cloudsmith.io:443/{}/owner/repository/a.whl",
-            "https://dl.cloudsmith.io/public/owner/repository/a.whl",
-            "https://registry.example/v2/t/app/manifests/1",
-            "/debian/pool/main/t/tzdata/a.deb",
-            "https://npm.example/@scope/p/a.tgz",
-            "/t/",
-            "//",
-            "",
-        ] {
-            let hidden = template.replace("{}", REDACTED);
-            assert_eq!(redact(template.replace("{}", "u:s3@cret")), hidden);
-            assert_eq!(redact(&hidden), hidden);
-        }
-        assert_eq!(redact("/get/eyJhbGciOi.e30.c2ln/a"), "/get/[redacted]/a");
-    }
-
-    #[test]
-    fn a_secret_after_an_ampersand_in_the_path_is_hidden() {
-        for (url, expected) in [
-            ("https://h/f&token=s3cret", "https://h/f&[redacted]"),
-            ("https://h/f&sig=s3/cret?a=b", "https://h/f&[redacted]"),
-            ("https://u:s3&cr=et@h/f", "https://[redacted]@h/f"),
-            ("/f&a=1/2&X-Api-Key=s3cret", "/f&a=1/2&[redacted]"),
-            ("/key=1&y=2/R&D/key=3", "/key=1&y=2/R&D/key=3"),
-            ("/R&D/year=2024?a=b", "/R&D/year=2024?[redacted]"),
-        ] {
-            assert_eq!(redact(url), expected);
-            assert_eq!(redact(expected), expected);
-        }
-    }
-
-    #[test]
-    fn a_text_keeps_its_other_words() {
-        assert_eq!(
-            redact_urls_in("Lost? /t/s3cret/a\nwas not found; sorry"),
-            "Lost? /t/[redacted]/a\nwas not found; sorry"
-        );
-    }
-}
+mod tests;

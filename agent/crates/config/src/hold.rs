@@ -11,7 +11,7 @@ use std::time::Duration;
 use darter_common::image::ImageReference;
 use darter_common::labels::LabelSelector;
 use darter_common::model::{self, FilePatterns, Model};
-use darter_common::url::{redact, redact_password};
+use darter_common::url::has_clear_host;
 use http::Uri;
 
 use super::read::{TreeReader, join_key_path};
@@ -105,20 +105,17 @@ impl HoldEntry {
             HoldSource::Model(text.parse().map_err(|error| format!("source: {error}"))?)
         } else if text.starts_with("http://") || text.starts_with("https://") {
             let url = text.parse::<Uri>().ok().filter(|url| {
-                url.authority()
-                    .is_some_and(|authority| !authority.as_str().contains('@'))
+                has_clear_host(text)
+                    && url
+                        .authority()
+                        .is_some_and(|authority| !authority.as_str().contains('@'))
             });
             HoldSource::File(url.ok_or(
                 "source: must be a valid URL with no user name or password in it; put credentials \
                  in login_file",
             )?)
         } else {
-            let syntax_error = |_| {
-                format!(
-                    "source: '{}' is not an image, hf://ORG/MODEL or a URL",
-                    redact(redact_password(text))
-                )
-            };
+            let syntax_error = |_| "source: is not an image, hf://ORG/MODEL or a URL";
             HoldSource::Image(text.parse().map_err(syntax_error)?)
         };
         match source {

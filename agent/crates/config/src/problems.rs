@@ -3,8 +3,6 @@
 
 use std::fmt;
 
-use darter_common::url::redact_passwords_in;
-
 /// The position of a value. Problems are sorted by it, so the order of the variants is the order of
 /// the report.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -44,8 +42,8 @@ impl Problem {
     ) -> Self {
         Self {
             location,
-            key: redact_passwords_in(&key.into()),
-            message: redact_passwords_in(&message.into()),
+            key: key.into(),
+            message: message.into(),
         }
     }
 }

@@ -12,6 +12,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
 
+use darter_common::url::redact_if_url;
 use strsim::levenshtein;
 
 use super::defaults::{self, KEYS};
@@ -150,7 +151,11 @@ impl<'a> TreeReader<'a> {
         parse: impl Fn(&str) -> ParseResult<T>,
     ) -> Option<T> {
         let parsed = match &node.value {
-            YamlValue::Scalar(text) => parse(text.trim()),
+            YamlValue::Scalar(text) => {
+                // Parsers quote what they refuse, which may be a URL under the wrong key.
+                let text = text.trim();
+                parse(text).map_err(|message| message.replace(text, &redact_if_url(text)))
+            }
             other => Err(format!(
                 "a single value is expected, not {}",
                 other.type_description()
@@ -342,8 +347,9 @@ fn example_hint(path: &str) -> String {
 
 /// Appends a key to a path. A key that contains a dot or a colon is quoted, unless `path` is empty.
 pub(super) fn join_key_path(path: &str, key: &str) -> String {
+    let key = redact_if_url(key);
     match (path, key.contains(['.', ':'])) {
-        ("", _) => key.to_owned(),
+        ("", _) => key,
         (_, true) => format!("{path}.\"{key}\""),
         (_, false) => format!("{path}.{key}"),
     }
@@ -371,7 +377,7 @@ pub(super) fn closest_name<S: AsRef<str>>(
 /// Parses a scalar with `FromStr`.
 pub(crate) fn parsed<T: std::str::FromStr<Err: std::fmt::Display>>(text: &str) -> ParseResult<T> {
     text.parse()
-        .map_err(|error| format!("'{}': {error}", darter_common::url::redact_password(text)))
+        .map_err(|error| format!("'{}': {error}", redact_if_url(text)))
 }
 
 #[cfg(test)]

@@ -6,7 +6,6 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use darter_common::image::ImageReference;
-use darter_common::url::{redact, redact_password};
 use darter_store::DiskSpace;
 use darter_swarm::tags::TAG_TTL_MAX;
 use darter_tracker::{PieceSizeRule, Role};
@@ -285,7 +284,7 @@ pub(super) fn registry_url(text: &str) -> ParseResult<http::Uri> {
     };
     let url = url(text, REGISTRY)?;
     if !matches!(url.path(), "" | "/") {
-        return Err(REGISTRY.error_message(text, "it has a path"));
+        return Err(REGISTRY.error_message("it has a path"));
     }
     Ok(url)
 }
@@ -322,7 +321,7 @@ pub(super) fn s3_url(text: &str) -> ParseResult<http::Uri> {
     };
     let url = url(text, STORE)?;
     if !matches!(url.path(), "" | "/") {
-        return Err(STORE.error_message(text, "it has a path"));
+        return Err(STORE.error_message("it has a path"));
     }
     let host = url.host().unwrap_or_default().to_ascii_lowercase();
     // AWS reads the bucket from `Host`, and clients send the agent's name there. Anybody could
@@ -348,7 +347,7 @@ pub(super) fn collector(text: &str) -> ParseResult<http::Uri> {
     }
     let mut parts = url.into_parts();
     parts.path_and_query = Some(http::uri::PathAndQuery::from_static("/v1/traces"));
-    http::Uri::from_parts(parts).map_err(|error| COLLECTOR.error_message(text, &error.to_string()))
+    http::Uri::from_parts(parts).map_err(|error| COLLECTOR.error_message(&error.to_string()))
 }
 
 /// The URL of a pull-through cache: the scheme, the authority and the path that replaces `/v2`.
@@ -362,12 +361,12 @@ pub(super) fn via(text: &str) -> ParseResult<http::Uri> {
     if !path.is_empty()
         && (!path.split('/').any(|segment| segment == "v2") || path.contains(['%', ';']))
     {
-        return Err(REGISTRY.error_message(text, "its path must have /v2 in it, and no % or ;"));
+        return Err(REGISTRY.error_message("its path must have /v2 in it, and no % or ;"));
     }
     let path = if path.is_empty() { "/v2" } else { path };
     let mut parts = url.clone().into_parts();
     parts.path_and_query = path.parse().ok();
-    http::Uri::from_parts(parts).map_err(|error| REGISTRY.error_message(text, &error.to_string()))
+    http::Uri::from_parts(parts).map_err(|error| REGISTRY.error_message(&error.to_string()))
 }
 
 /// The kind of server that a URL should name, for error messages.
@@ -378,21 +377,18 @@ struct UrlPurpose {
 }
 
 impl UrlPurpose {
-    fn error_message(self, text: &str, why: &str) -> String {
+    fn error_message(self, why: &str) -> String {
         format!(
-            "'{}' is not the URL of {}, as in {}: {why}",
-            redact(redact_password(text)),
-            self.server_kind,
-            self.example
+            "not the URL of {}, as in {}: {why}",
+            self.server_kind, self.example
         )
     }
 }
 
 /// Parses an HTTP or HTTPS URL that has neither credentials nor a query.
 fn url(text: &str, purpose: UrlPurpose) -> ParseResult<http::Uri> {
-    let invalid = |why: &str| purpose.error_message(text, why);
+    let invalid = |why: &str| purpose.error_message(why);
     if text.contains('@') {
-        // Do not echo the text, because it may contain a password.
         return Err("credentials are not allowed in this URL; clients send their own".to_owned());
     }
     let url: http::Uri = text.parse().map_err(|error| invalid(&format!("{error}")))?;
@@ -466,7 +462,7 @@ mod tests {
         assert!(
             url("otel:4318")
                 .unwrap_err()
-                .starts_with("'otel:4318' is not the URL of a collector")
+                .starts_with("not the URL of a collector")
         );
     }
 

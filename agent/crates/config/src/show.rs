@@ -1,12 +1,12 @@
 //! Renders the effective configuration as the text of a YAML configuration file. A comment on each
 //! value says where it was set: in the file, in the environment, or by default.
 //!
-//! Values are shown as they were written, so that the output is a valid configuration. Where the
-//! agent has chosen the node's name or an address, that choice may be shown instead. The output has
-//! no passwords or keys: the configuration only names the files that contain them, and URLs with a
-//! password are rejected.
+//! Values are shown as they were written, except that URLs are redacted. Where the agent has chosen
+//! the node's name or an address, that choice may be shown instead.
 
 use std::fmt::Write as _;
+
+use darter_common::url::{redact_except_path, redact_if_url};
 
 use super::Config;
 use super::defaults::{self, KEYS};
@@ -62,42 +62,40 @@ impl Config {
         let yaml_node = self.document.root.at_path(path);
         let is_set = yaml_node.is_some();
         let text = match yaml_node {
-            Some(yaml_node) => to_flow_style(&yaml_node.value),
+            Some(yaml_node) => to_flow_style(path, &yaml_node.value),
             None => default.to_owned(),
         };
         match path {
             _ if is_for_another_machine => text,
-            "node.name" if text == "null" => {
-                to_flow_style(&YamlValue::Scalar(self.node.name.clone()))
-            }
+            "node.name" if text == "null" => quoted_if_needed(&self.node.name),
             // An address that follows from `peer.listen` and `gossip.listen` is shown. One that the
             // agent has detected from this host's routes is left as null, because the agent may
             // still choose another one once it knows the bootstrap addresses.
             "node.advertise" if text == "null" && !self.node.is_advertise_detected => {
-                to_flow_style(&YamlValue::Scalar(self.node.advertise.to_string()))
+                quoted_if_needed(&self.node.advertise.to_string())
             }
             // On a host that is IPv6-only or advertises an IPv6 address, the default differs from
             // the one in `KEYS`.
-            "peer.listen" if !is_set => {
-                to_flow_style(&YamlValue::Scalar(self.peer.listen.to_string()))
-            }
-            "gossip.listen" if !is_set => {
-                to_flow_style(&YamlValue::Scalar(self.gossip.listen.to_string()))
-            }
+            "peer.listen" if !is_set => quoted_if_needed(&self.peer.listen.to_string()),
+            "gossip.listen" if !is_set => quoted_if_needed(&self.gossip.listen.to_string()),
             _ => text,
         }
     }
 }
 
-/// Renders a value on one line, in YAML's flow style.
-fn to_flow_style(value: &YamlValue) -> String {
+/// Renders the value of `key` on one line, in YAML's flow style.
+fn to_flow_style(key: &str, value: &YamlValue) -> String {
     match value {
         YamlValue::Null => "null".to_owned(),
-        YamlValue::Scalar(text) => quoted_if_needed(text),
+        YamlValue::Scalar(text) => quoted_if_needed(&match key {
+            "regex" | "include" | "exclude" => text.clone(),
+            "via" => redact_except_path(text.trim()),
+            _ => redact_if_url(text),
+        }),
         YamlValue::List(items) => {
             let items: Vec<_> = items
                 .iter()
-                .map(|item| to_flow_style(&item.value))
+                .map(|item| to_flow_style(key, &item.value))
                 .collect();
             format!("[{}]", items.join(", "))
         }
@@ -108,7 +106,7 @@ fn to_flow_style(value: &YamlValue) -> String {
                     format!(
                         "{}: {}",
                         quoted_if_needed(&entry.key),
-                        to_flow_style(&entry.node.value)
+                        to_flow_style(&entry.key, &entry.node.value)
                     )
                 })
                 .collect();

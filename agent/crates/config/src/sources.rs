@@ -4,7 +4,7 @@
 use std::net::{IpAddr, SocketAddr};
 
 use darter_common::host::is_host_name;
-use darter_common::url::redact;
+use darter_common::url::has_clear_host;
 use darter_discovery::{SeedAddress, SeedSource, dns, kubernetes};
 
 use super::defaults;
@@ -163,6 +163,7 @@ fn static_source(
 /// log.
 fn web_url(text: &str) -> ParseResult<http::Uri> {
     let url = text.parse::<http::Uri>().ok();
+    let url = url.filter(|_| has_clear_host(text));
     let url = url.filter(|url| matches!(url.scheme_str(), Some("http" | "https")));
     let url = url.filter(|url| {
         url.authority()
@@ -170,11 +171,9 @@ fn web_url(text: &str) -> ParseResult<http::Uri> {
     });
     url.ok_or_else(|| {
         if text.contains('@') {
-            // The text may contain a password.
             "credentials are not allowed in this URL".to_owned()
         } else {
-            let text = redact(text);
-            format!("'{text}' is not a URL like https://inventory.example.org/peers")
+            "not a URL like https://inventory.example.org/peers".to_owned()
         }
     })
 }

@@ -66,6 +66,12 @@ impl CredentialProviders {
         self.matching(repository).next().is_some()
     }
 
+    /// Returns whether the `matchImages` of a single provider cover both repositories.
+    #[must_use]
+    pub fn one_matches_both(&self, one: &str, other: &str) -> bool {
+        self.matching(one).any(|provider| provider.matches(other))
+    }
+
     /// Returns the password for `repository`, as a Basic `Authorization` that is marked as
     /// sensitive. It is cached in memory for the duration that the provider has specified. Returns
     /// `None` if all matching providers fail or have no password. A provider may run for up to a

@@ -12,7 +12,7 @@ use darter_common::metrics::{MissReason, RequestedItem};
 use darter_common::quirks::{Quirk, Quirks};
 use darter_common::registry::{RegistryPath, Resource, is_content_digest};
 use darter_common::server::Server;
-use darter_common::url::redact;
+use darter_common::url::{redact, redact_except_path};
 use darter_config::WhenRegistryDown;
 use darter_exchange::pull::{ImageNames, ReadIntent};
 use darter_tracker::Digest;
@@ -71,6 +71,8 @@ pub(crate) struct ClientRequest {
     /// registry. This value only identifies the repository there, and a separate `ClientRequest`
     /// goes to that cache. It is set only for a client that uses the agent as an HTTP proxy.
     pub(crate) pull_through_cache_request: Option<UpstreamRequest>,
+    /// Whether this is that separate request, which has none of the client's credentials.
+    pub(crate) is_cache_route: bool,
     /// On a `ClientRequest` that itself goes to a pull-through cache: whether it is tried only if
     /// the registry is unreachable, instead of before the registry.
     pub(crate) is_last_resort_route: bool,
@@ -243,12 +245,7 @@ impl ClientRequest {
     /// Returns whether the client's credentials were removed, because they are meant for another
     /// server.
     pub(crate) fn client_credentials_were_removed(&self) -> bool {
-        // `Anonymous` is like `Withheld`, but the agent also gets an anonymous token if a registry
-        // asks for one.
-        matches!(
-            self.upstream_request.auth.credentials,
-            Credentials::Withheld | Credentials::Anonymous
-        )
+        self.is_cache_route || self.upstream_request.auth.credentials == Credentials::Withheld
     }
 
     /// Takes the body out of the request. Every later call returns an empty one.
@@ -296,6 +293,7 @@ impl ClientRequest {
             }
             // A request to the agent's realm counts as a registry request too.
             Item::TokenAtAgentRealm(_) => (String::new(), true),
+            Item::S3 => (redact_except_path(host.clone() + self.url().path()), false),
             _ => (redact(format_args!("{host}{}", self.url().path())), false),
         };
         RequestedItem {
@@ -340,6 +338,7 @@ impl RawRequest {
             is_upstream_trusted: false,
             pull_through_cache_request: None,
             is_at_endpoint: false,
+            is_cache_route: false,
             is_last_resort_route: false,
             has_heartbeats: false,
             waits_for_slow_disk: false,

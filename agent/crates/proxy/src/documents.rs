@@ -16,7 +16,7 @@ use darter_tracker::{Digest, TaskId};
 use darter_upstream::has_content_encoding;
 use flate2::read::MultiGzDecoder;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
-use http::header::CONTENT_ENCODING;
+use http::header::{CONTENT_ENCODING, LINK};
 use http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode};
 
 use crate::adapter::Services;
@@ -55,6 +55,40 @@ const SAVED_HEADERS: [&str; 14] = [
     "x-repo-commit",
 ];
 
+/// The query parameters that the URLs for loading a model are known to have. Any other may be a
+/// credential, so neither a link with one nor the response to such a URL is saved.
+pub(crate) const KNOWN_PARAMETERS: [&str; 8] = [
+    "blobs",
+    "cursor",
+    "download",
+    "expand",
+    "expand[]",
+    "limit",
+    "recursive",
+    "securityStatus",
+];
+
+/// Returns whether a response links to a URL that may contain its client's credentials. Such a
+/// response is not saved, because a page without its link would look like the last one.
+pub(crate) fn has_private_link(headers: &HeaderMap) -> bool {
+    let mut values = headers.get_all(LINK).iter();
+    values.any(|value| value.to_str().map_or(true, is_private_link))
+}
+
+fn is_private_link(header_value: &str) -> bool {
+    header_value.split('<').skip(1).any(|link| {
+        let url = link.split('>').next().unwrap_or_default();
+        let (before_query, query) = url.split_once('?').unwrap_or((url, ""));
+        let mut parameters = form_urlencoded::parse(query.as_bytes());
+        before_query.contains(['@', ';'])
+            || parameters.any(|(name, _)| !KNOWN_PARAMETERS.contains(&&*name))
+    })
+}
+
+fn is_private((name, value): &(String, String)) -> bool {
+    name == LINK.as_str() && is_private_link(value)
+}
+
 /// Returns the `SavedResponse` for a response whose body has this length and, if it is known, this
 /// digest.
 pub(crate) fn to_saved_response(
@@ -67,9 +101,10 @@ pub(crate) fn to_saved_response(
         let values = headers.get_all(name).iter();
         values.filter_map(move |value| Some((name.to_owned(), value.to_str().ok()?.to_owned())))
     };
+    let saved_headers = SAVED_HEADERS.into_iter().flat_map(values_of);
     SavedResponse {
         status: status.as_u16(),
-        headers: SAVED_HEADERS.into_iter().flat_map(values_of).collect(),
+        headers: saved_headers.filter(|header| !is_private(header)).collect(),
         length,
         digest,
     }
@@ -86,14 +121,15 @@ pub(crate) fn headers(saved: &SavedResponse) -> HeaderMap {
             HeaderValue::try_from(value).ok()?,
         ))
     };
-    saved.headers.iter().filter_map(parse).collect()
+    let shareable = saved.headers.iter().filter(|header| !is_private(header));
+    shareable.filter_map(parse).collect()
 }
 
 /// Returns the same response, and saves its body in the cache once the body has streamed
 /// completely. `record` then gets the `SavedResponse`, whose status is always 200, and the
-/// decompressed body. If the body is too long, does not fit into the `BufferBudget`, or cannot be
-/// decompressed, nothing is saved. `record` then gets an `Err` with at most the body's first bytes,
-/// from which the caller may still learn something.
+/// decompressed body. If the body is too long, does not fit into the `BufferBudget`, cannot be
+/// decompressed, or comes with a private link, nothing is saved. `record` then gets an `Err` with
+/// the start of the body, from which the caller may still learn something.
 pub(crate) fn save_while_streaming(
     services: &Services,
     repository: &Repository,
@@ -104,7 +140,7 @@ pub(crate) fn save_while_streaming(
     let repository = repository.clone();
     let headers = response.headers().clone();
     let finish = move |bytes, is_whole| match decode(bytes, &headers) {
-        Ok(bytes) if is_whole => {
+        Ok(bytes) if is_whole && !has_private_link(&headers) => {
             let saved = store(&blobs, &repository, &headers, bytes.clone());
             record(Ok((saved, &bytes)));
         }
@@ -175,6 +211,10 @@ pub(crate) async fn open(
     repository: &Repository,
     saved: &SavedResponse,
 ) -> Option<BlobStream> {
+    // Stored facts may have such a link.
+    if saved.headers.iter().any(is_private) {
+        return None;
+    }
     let length = saved.length;
     if length == 0 {
         return Some(Box::pin(stream::empty()));

@@ -10,8 +10,10 @@
 //! | module | purpose |
 //! |---|---|
 //! | `inbound` | the connection that a request has arrived on |
+//! | `logins` | which source gets a login for the agent's own host name |
 //! | `mesh` | removes the headers that a service mesh adds |
 //! | `mirror` | finds the registry that a mirror's client means, and its pull-through cache |
+//! | `via` | who signs in at a pull-through cache |
 //! | `rules` | the operator's rules on which URLs the swarm serves, and which are rewritten |
 //! | `s3` | parses a request for an S3 store |
 //! | `stores` | the configured S3 stores |
@@ -21,6 +23,7 @@
 
 pub(crate) mod forget;
 pub(crate) mod inbound;
+pub(crate) mod logins;
 mod mesh;
 pub(crate) mod mirror;
 pub(crate) mod node_credentials;
@@ -28,6 +31,7 @@ pub(crate) mod rules;
 mod s3;
 pub(crate) mod sealed_urls;
 pub(crate) mod stores;
+mod via;
 
 use std::iter;
 use std::sync::Arc;
@@ -39,12 +43,13 @@ use darter_common::registry::{RegistryPath, Resource};
 use darter_common::server::Server;
 use darter_config::{HostNames, HostPattern, WhenRegistryDown};
 use darter_kubelet::CredentialProviders;
-use darter_upstream::{Credentials, Owner, Upstream, UpstreamRequest, UpstreamRequestBody};
+use darter_upstream::{Owner, Upstream, UpstreamRequest, UpstreamRequestBody};
 use http::header::RANGE;
 use http::request::Parts;
 use http::{HeaderMap, Uri};
 
 use self::inbound::{Inbound, agent_origin, needs_heartbeats, tunnel_url};
+use self::logins::LoginOwners;
 use self::mirror::Mirror;
 use self::rules::{RuleDecision, Rules};
 use self::sealed_urls::SealedUrls;
@@ -75,6 +80,7 @@ pub(crate) struct RequestIdentifier {
     /// The endpoint for the model hub (`/hf`), if there is one.
     pub(crate) hub: Option<Arc<Endpoint>>,
     endpoints: Endpoints,
+    login_owners: LoginOwners,
     s3: S3Stores,
     /// The trusted registries: those in the configuration's `registries`, the one in
     /// `registry_mirror.remote`, the pull-through caches, the hosts whose TLS is intercepted, and
@@ -118,6 +124,7 @@ impl RequestIdentifier {
                 .find(hub_paths::PREFIX)
                 .map(|(hub, _)| hub.clone()),
             endpoints,
+            login_owners: settings.login_owners.clone(),
             s3: settings.s3.clone(),
             trusted_registries,
             mirror_port_upstreams: settings.mirror_port_upstreams.clone(),
@@ -272,7 +279,12 @@ impl RequestIdentifier {
                 (self.identify_at_realm(request, inbound)?, None)
             }
             Some(url) => self.identify_proxied(request, &url, inbound)?,
-            None => (self.identify_by_path(request, inbound)?, None),
+            None => {
+                let mut request = self.identify_by_path(request, inbound)?;
+                self.login_owners
+                    .withhold_foreign_login(&mut request, inbound)?;
+                (request, None)
+            }
         };
         for request in iter::once(&mut client_request).chain(&mut via) {
             // A preheat fills either the cache or a held folder. In the first case it waits for a
@@ -316,6 +328,7 @@ impl RequestIdentifier {
                 }
             }
         }
+        via::keep_identity_at_cache(&mut client_request);
         Ok((client_request, via))
     }
 
@@ -576,18 +589,7 @@ impl RequestIdentifier {
         )?;
         self.classify(&mut client_request, &decision, inbound)?;
         if is_at_pull_through_cache {
-            // The setting `credentials_file` names a file with the agent's own password for a
-            // pull-through cache.
-            client_request
-                .upstream_request
-                .auth
-                .may_use_credentials_file = true;
-            if client_request.registry_resource().is_some() {
-                // `namespace` is the name by which the pull-through cache knows the registry.
-                client_request.upstream_request.namespace = self
-                    .mirror
-                    .pull_through_namespace(&client_request.named_server);
-            }
+            via::address_to_cache(&self.mirror, &mut client_request);
         }
         Ok(client_request)
     }
@@ -656,14 +658,13 @@ impl RequestIdentifier {
         )?;
         self.classify(&mut client_request, &decision, inbound)?;
         let cache_url_and_links = cache_url_and_links.filter(|_| decision.redirect.is_none());
-        let namespace = self.mirror.pull_through_namespace(&named_server);
         // Unlike `via` below, this is set for a push too. After a push, the agent must also forget
         // the digest to which the pull-through cache has resolved the pushed tag.
         client_request.pull_through_cache_request =
             cache_url_and_links
                 .as_ref()
                 .map(|(url, _)| UpstreamRequest {
-                    namespace: namespace.clone(),
+                    namespace: self.mirror.pull_through_namespace(&named_server),
                     ..UpstreamRequest::new(url.clone(), HeaderMap::new())
                 });
         // A client of the HTTP proxy also pushes and signs in through the agent, and cannot fall
@@ -676,11 +677,8 @@ impl RequestIdentifier {
         let mut via =
             raw_via_request.into_client_request(Item::Other, named_server, url, Some(links))?;
         self.classify(&mut via, &decision, inbound)?;
-        via.remove_client_credentials();
-        // Without the client's credentials, the agent may still get an anonymous token.
-        via.upstream_request.auth.credentials = Credentials::Anonymous;
-        via.upstream_request.auth.may_use_credentials_file = true;
-        via.upstream_request.namespace = namespace;
+        via.is_cache_route = true;
+        via::address_to_cache(&self.mirror, &mut via);
         // A pull-through cache may resolve a tag to an outdated digest. A client that then deletes
         // or retags that digest would change the wrong image.
         via.is_last_resort_route = is_tag

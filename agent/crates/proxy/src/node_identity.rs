@@ -53,6 +53,12 @@ impl NodeIdentity {
         })
     }
 
+    /// Returns whether one of this identity's providers also matches another repository.
+    pub(crate) fn shares_provider_with(&self, repository: &str) -> bool {
+        self.providers
+            .one_matches_both(&self.repository, repository)
+    }
+
     /// Gives `request` the identity's password, with which the agent then signs in. Returns
     /// `false`, and leaves the request as it is, if the request has credentials of its own or the
     /// provider yields no password in time.

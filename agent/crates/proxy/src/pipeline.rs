@@ -188,7 +188,7 @@ impl Pipeline {
             .and_then(|hints| self.identifier.identify(head, body, hints, inbound));
         // `direct` goes to the server that the client has asked for. `via_cache` is the same
         // request to a pull-through cache, if one is configured.
-        let (mut direct, via_cache) = match identified {
+        let (mut direct, mut via_cache) = match identified {
             Ok(requests) => requests,
             Err(refusal) => {
                 let failure = Failure::from(refusal);
@@ -205,10 +205,12 @@ impl Pipeline {
         }
         // `node_identity` is set if a credential provider matches the repository. The agent's own
         // requests then sign in with that provider's password, unless they have other credentials.
-        if let Some(identity) = &direct.node_identity
-            && is_from_agent
-        {
-            identity.try_attach_to(&mut direct.upstream_request).await;
+        for request in via_cache.iter_mut().chain([&mut direct]) {
+            if let Some(identity) = &request.node_identity
+                && is_from_agent
+            {
+                identity.try_attach_to(&mut request.upstream_request).await;
+            }
         }
         let direct = Arc::new(direct);
         let (client_request, mut outcome) =

@@ -301,6 +301,9 @@ impl Adapter for RegistryRequest<'_> {
                 ..self.client_request.clone()
             });
         }
+        if let Some(with_own_token) = token::scopes::with_token_for_project(self, failure) {
+            return Some(with_own_token);
+        }
         let request = &self.client_request.upstream_request;
         let Failure::ErrorResponse { status, .. } = failure else {
             return None;

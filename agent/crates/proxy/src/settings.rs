@@ -20,6 +20,7 @@ pub use crate::endpoint::EndpointSettings;
 use crate::endpoint::list as endpoint_list;
 use crate::endpoint::parser::EndpointKind;
 use crate::hijack::{HijackError, HijackSettings};
+use crate::identify::logins::LoginOwners;
 pub use crate::identify::mirror::MirrorSettings;
 use crate::identify::mirror::api_server;
 pub use crate::identify::stores::S3Stores;
@@ -37,6 +38,8 @@ pub struct ProxySettings {
     pub mirror: MirrorSettings,
     /// The enabled endpoints, such as `/hf` and `/pypi`.
     pub(crate) endpoints: Vec<(EndpointKind, EndpointSettings)>,
+    /// The sources that get the logins for the agent's own host names.
+    pub(crate) login_owners: LoginOwners,
     /// The S3 stores whose objects are shared.
     pub s3: S3Stores,
     /// The rules that decide by URL whether the swarm may serve a request, and that may change its
@@ -239,6 +242,7 @@ pub fn proxy(config: &Config) -> anyhow::Result<ProxySettings> {
                 .collect(),
         },
         endpoints: endpoint_list::enabled_endpoints(config),
+        login_owners: LoginOwners::new(config),
         // `default` is the store for clients that use the agent as their S3 endpoint. `hosts` are
         // the stores for clients that use the agent as their proxy.
         s3: S3Stores {

@@ -132,7 +132,7 @@ pub(super) fn find(
     let file = file.display();
     let base_url =
         base_url.filter(|base_url| base_url.path().split('/').any(|segment| segment == "v2"));
-    let Some(via) = base_url.map(url::redact) else {
+    let Some(via) = base_url.map(url::redact_except_path) else {
         bail!(
             "{file} uses {url} for images of {host}, but the agent cannot use it because its path \
              has no /v2. Leave {host} out by listing the other registries with --registry"

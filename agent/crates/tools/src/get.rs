@@ -352,9 +352,13 @@ fn credentials_advice(headers: &HeaderMap) -> &'static str {
 
 /// Returns the path given with `-o`, or else the file name in the URL.
 fn output_path(output: Option<&Path>, url: &Url) -> anyhow::Result<OutputPath> {
-    let path = output
-        .map(Path::to_owned)
-        .or_else(|| name::from_url(url).map(PathBuf::from));
+    // Parameters after a missing or escaped `?` may be secrets, and directories are widely readable.
+    let has_parameters = |name: &String| name.contains(['?', '&', ';']) && name.contains('=');
+    let name_in_url = || {
+        let name = name::from_url(url).filter(|name| !has_parameters(name));
+        name.map(PathBuf::from)
+    };
+    let path = output.map(Path::to_owned).or_else(name_in_url);
     let path = path.context("the URL has no file name: set one with -o FILE")?;
     Ok(OutputPath::new(&path)?)
 }

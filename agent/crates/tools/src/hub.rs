@@ -129,7 +129,7 @@ impl UserHub {
     }
 
     /// Prepares for a preheat, in which an agent asks its own hub, `agent_hub`, on the user's
-    /// behalf. `agent_hub` is `None` for an agent of an older release, which does not name its hub.
+    /// behalf. `agent_hub` is `None` if the agent has no hub.
     /// If the token is not known to belong to `agent_hub`, drops it and returns a warning.
     ///
     /// # Errors
@@ -149,13 +149,7 @@ impl UserHub {
             Some(hub) if has_agent_path(endpoint) => hub_of_agent(&host_and_port(endpoint))
                 .await
                 .is_some_and(|hub_behind_endpoint| is_same_hub(hub, &hub_behind_endpoint)),
-            Some(_) => false,
-            // The agent's hub is unknown. `endpoint` is assumed to lead to that hub only if it is
-            // the `/hf` endpoint of an agent on this machine.
-            None => {
-                let agent_address = None;
-                is_agent_endpoint(endpoint, agent_address)
-            }
+            _ => false,
         };
         if leads_to_hub {
             return Ok(None);
@@ -244,8 +238,7 @@ pub(crate) fn is_loopback(address: &str) -> bool {
 }
 
 /// Asks the agent at `address` for its hub. An agent names its hub in the header [`HUB_URL_HEADER`]
-/// if the request has that header, with any value. An agent of an older release refuses this
-/// request without forwarding it.
+/// if the request has that header, with any value.
 async fn hub_of_agent(address: &str) -> Option<String> {
     let asking = async {
         let request = Request::options("*")
@@ -345,7 +338,7 @@ mod tests {
             (private, public, Err(())),
             (public, private, Err(())),
             (private, None, Err(())),
-            (Some("http://127.0.0.1:65001/hf"), None, Ok(true)),
+            (Some("http://127.0.0.1:65001/hf"), None, Err(())),
         ] {
             let mut user = UserHub {
                 endpoint: endpoint.map(|url| url.parse().unwrap()),

@@ -4,6 +4,7 @@
 use darter_common::host::DOCKER_HUB_HOSTS;
 use darter_common::image::ImageReference;
 use darter_common::model::{self, Model};
+use darter_common::url::shown_path;
 
 use crate::admin::health::LARGE_DOWNLOAD_BYTES_MIN;
 
@@ -173,8 +174,14 @@ impl<'a> ItemName<'a> {
         // Docker Hub's official images are in `library/`, which users leave out. A query may leave
         // out that prefix for any other registry too.
         let is_official_image = || recorded.path.strip_prefix("library/") == Some(&self.path);
+        // Only one of the two paths may be redacted, as in a URL that names an S3 object.
+        let is_redacted_form =
+            |short: &str, long: &str| format!("/{short}") == shown_path(&format!("/{long}"));
+        let is_same_path = self.path == recorded.path
+            || is_redacted_form(&self.path, &recorded.path)
+            || is_redacted_form(&recorded.path, &self.path);
         !self.path.is_empty()
-            && (self.path == recorded.path || is_official_image())
+            && (is_same_path || is_official_image())
             && recorded
                 .host
                 .as_ref()
@@ -254,6 +261,9 @@ mod tests {
                 "models.example/a/weights",
                 false,
             ),
+            ("f.example/t/s3cret/a.tgz", "f.example/...1003/a.tgz", true),
+            ("f.example/...1003/a.tgz", "f.example/t/s3cret/a.tgz", true),
+            ("f.example/t/other/a.tgz", "f.example/...1003/a.tgz", false),
             (digest, "r.example/b:1", false),
             ("hf://org/m@v1", "hub.example/org/m/resolve/abc/w.bin", true),
             ("hf://org/m", "hub.example/api/models/org/m/refs", true),

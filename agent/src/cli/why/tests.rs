@@ -204,18 +204,21 @@ fn a_name_is_queried_as_agents_record_it_and_without_secrets() {
         ("https://bob:s3cret@h/f", "https://h/f"),
         ("https://h/a b#a:b@s3cret", "https://h/a%20b"),
         ("https://h/f?t=10:30&s3cret=a@b", "https://h/f?[redacted]"),
-        ("https://h/10:30/pkg@1.tgz", "https://h/10:30/pkg@1.tgz"),
-        ("http://[::1]:8080/@scope/p", "http://[::1]:8080/@scope/p"),
+        ("https://h/t/s3cret/a.tgz", "https://h/...1003/a.tgz"),
         ("s3://bucket/10:30/a@b", "s3://bucket/10:30/a@b"),
         ("hf://org/model@main", "hf://org/model@main"),
-        ("http://bob:s3cret/x@h/f", "http://h/f"),
-        ("http://bob:s3cret#x@h/f", "http://h/f"),
-        ("https://bob:/s3cret@h/f", "https://h/f"),
-        ("https://bob:p@s3cret/x@h/f", "https://h/f"),
-        ("https://bob:1234#x@h/f", "https://h/f"),
-        ("s3://key:s3cret/x@bucket/k", "s3://bucket/k"),
+        ("h/a/b@sha256:0123456789ab", "h/a/b@sha256:0123456789ab"),
         ("bob:s3cret@h/f", "h/f"),
     ] {
-        assert_eq!(super::as_recorded(name), recorded);
+        assert_eq!(super::as_recorded(name).unwrap(), recorded);
+    }
+    for name in [
+        "http://bob:s3cret/x@h/f",
+        "http://bob:s3cret#x@h/f",
+        "https://bob:p@s3cret/x@h.example/f",
+        "s3://key:s3cret/x@bucket/k",
+    ] {
+        let error = super::as_recorded(name).unwrap_err().to_string();
+        assert!(!error.contains("s3cret"), "{error}");
     }
 }

@@ -4,6 +4,7 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::PathBuf;
 
+use darter_testing::{ScriptedReply, reply, said};
 use futures_util::future::join_all;
 use serde_json::{Value, json};
 
@@ -16,7 +17,9 @@ const PROVIDER: &str = r#"#!/bin/sh
 read -r generation < "$1" || exit 1
 printf '{"apiVersion": "credentialprovider.kubelet.k8s.io/v1", "cacheDuration": "6h0m0s",
   "kind": "CredentialProviderResponse", "cacheKeyType": "Registry",
-  "auth": {"%s": {"username": "AWS", "password": "%s-%s"}}}' "$2" "$generation" "$$"
+  "auth": {"%s": {"username": "AWS", "password": "%s-%s"},
+    "%s": {"username": "AWS", "password": "%s-%s"}}}' \
+  "$2" "$generation" "$$" "${3:-unused.example}" "$generation" "$$"
 "#;
 
 /// Three nodes, and the private images `private-a` and `private-b`, which their role may read, and
@@ -226,4 +229,41 @@ async fn without_a_working_provider_the_commands_name_the_setting() {
         !has_passed && text.contains("credential_provider")
     })
     .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn behind_a_clouds_cache_the_identity_goes_to_the_cache_alone() {
+    let mut cluster = ManagedCluster::start().await;
+    let challenge = reply(401, &[("www-authenticate", "Basic realm=\"r\"")], b"");
+    let registry = cluster
+        .stage
+        .origin(move |seen| ScriptedReply::Say(said(seen, challenge.clone())))
+        .await;
+    let name = registry.address.to_string();
+    // The kubelet looks up the image's name, so the cloud's provider also answers for that.
+    let file = cluster.folder.join("config.json");
+    let mut providers: Value = serde_json::from_slice(&fs::read(&file).unwrap()).unwrap();
+    let provider = &mut providers["providers"][0];
+    provider["matchImages"] = json!([cluster.cloud.server.address.to_string(), name]);
+    provider["args"]
+        .as_array_mut()
+        .unwrap()
+        .push(name.clone().into());
+    fs::write(file, providers.to_string()).unwrap();
+    let entry = json!({"insecure_http": true, "via": cluster.cloud.server.url("")});
+    let set_via = |config: &mut Value| config["registries"][&name] = entry.clone();
+    cluster.stage.restart_all(set_via).await;
+    cluster.set_provider().await;
+
+    let preheat = async |image: &str| {
+        cluster
+            .command(&["preheat", &format!("{name}/{image}:1")])
+            .await
+    };
+    let (has_succeeded, text) = preheat("private-a").await;
+    assert!(has_succeeded && registry.seen().is_empty(), "{text}");
+    // The cache refuses this image, so the preheat turns to the registry.
+    let (has_succeeded, text) = preheat("private-own").await;
+    assert!(!has_succeeded && !registry.seen().is_empty(), "{text}");
+    assert_eq!(registry.seen().iter().find_map(password), None);
 }

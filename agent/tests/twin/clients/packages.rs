@@ -53,7 +53,7 @@ impl ModelClient<'_, '_> {
     /// Asks a second source at the agent's host, which the cookie jar takes for the first.
     async fn ask_extra_index(&mut self, name: &str) {
         if self.cookie.is_some() && self.talk.way == Way::Endpoint && !self.wire.is_direct() {
-            let port = AgentPort::Mirror(Site::Files).address(self.layout, self.talk.node);
+            let port = AgentPort::Mirror(Site::Second).address(self.layout, self.talk.node);
             let url = format!("http://{port}/simple/{name}/");
             let none = HeaderMap::new();
             let _ = self

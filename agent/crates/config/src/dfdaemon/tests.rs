@@ -362,7 +362,7 @@ fn invalid_results_are_reported_at_the_v1_key() {
     );
     let problems = lines(&import("d.yml", text).unwrap_err());
     for begins in [
-        "d.yml:1:27: registry_mirror.remote: 'index.docker.io' is not the URL",
+        "d.yml:1:27: registry_mirror.remote: not the URL",
         "d.yml:3:9: proxies[0].regx: '(' is not a regular expression",
         "d.yml:4:23: proxies[1].redirect: 'http://b'",
         "d.yml:5:10: certpem: missing: a certificate and its key belong together",

@@ -15,7 +15,7 @@ use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::time::{Duration, Instant, SystemTime};
 
 use darter_common::registry::RegistryPath;
-use darter_common::url::redact;
+use darter_common::url::{redact, redact_except_path, shown_path};
 use darter_swarm::times;
 use darter_tracker::UpstreamKey;
 use darter_upstream::authorization_header;
@@ -112,24 +112,29 @@ pub(super) fn authority(request: &UpstreamRequest) -> &str {
 /// readable name.
 pub(super) fn redacted_host_and_path(request: &UpstreamRequest) -> String {
     let host = request.url.host().unwrap_or_default();
-    redact(format_args!("{host}{}", request.url.path()))
+    let name = format!("{host}{}", request.url.path());
+    // Only a request to an S3 store is verbatim.
+    match request.verbatim {
+        Some(_) => redact_except_path(name),
+        None => redact(name),
+    }
 }
 
 /// Returns the [`PullClient::pause_key`] of a URL and its user. No secret goes into it, because a
-/// member could test guesses against the hash. A URL with a secret, or a user without a readable
+/// member could test guesses against the hash. A URL with a query, or a user without a readable
 /// name, thus gets a random key, which no other client shares.
 fn pause_key(request: &UpstreamRequest, credential_hash: CredentialHash) -> UpstreamKey {
     let url = &request.url;
-    let user = if redact(url) != url.to_string() {
-        // The URL has a secret in it.
+    let user = if url.query().is_some() {
         None
     } else if credential_hash == CredentialHash::anonymous() {
         Some(String::new())
     } else {
         authorization_header::user_name(&request.headers).map(|name| format!("{name}@"))
     };
+    let path = shown_path(url.path());
     match user.zip(url.authority()) {
-        Some((user, host)) => UpstreamKey::of(&format!("{user}{host}{}", url.path())),
+        Some((user, host)) => UpstreamKey::of(&format!("{user}{host}{path}")),
         None => UpstreamKey(rand::random()),
     }
 }
@@ -520,13 +525,11 @@ mod tests {
                 ["library/app", "r/library/app"]
             );
         }
-        // This registry has a path prefix, so the short name is a path. `redact` hides what follows
-        // `/t/` in the prefix, because conda's URLs have a token there. It leaves the repository
-        // `t/app` alone.
+        // This registry has a path prefix, so the short name is a path. The prefix may be a token.
         pull_client.request.url = "https://r/t/s3cret/v2/t/app/manifests/1".parse().unwrap();
         assert_eq!(
             short_and_full_name(&pull_client.request)[0],
-            "/t/[redacted]/v2/t/app"
+            "/...1003/v2/t/app"
         );
         pull_client.request.url = "https://models.example/v2/a%20b/weights?signature=s3cret"
             .parse()
@@ -534,7 +537,7 @@ mod tests {
         pull_client.request.version = Some(FileVersion::ETag(HeaderValue::from_static("\"1\"")));
         assert_eq!(
             short_and_full_name(&pull_client.request),
-            ["models.example/v2/a%20b/weights"; 2]
+            ["models.example/...7b7e/weights"; 2]
         );
     }
 }

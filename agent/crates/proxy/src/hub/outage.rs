@@ -309,9 +309,7 @@ impl HubFacts {
     }
 
     /// Returns the *grant class*, which is the content to which a successful read of the requested
-    /// item proves access: all files, one file, or the list of branches and tags (see
-    /// [`HubResource::grant_classes`]). Returns `None` if it proves access only to the API's
-    /// descriptions of revisions and its listings, and not to any file.
+    /// item proves access: all items, or only that one (see [`HubResource::grant_classes`]).
     fn grant_class(&self) -> Option<String> {
         // The list has each class whose grant would allow this read, the narrowest first.
         self.resource.grant_classes().into_iter().next()

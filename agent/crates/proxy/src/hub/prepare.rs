@@ -145,6 +145,9 @@ impl OutagePreparation {
         if head.status != StatusCode::OK || !is_valid || has_masked_hashes(&body) {
             return None;
         }
+        if documents::has_private_link(&head.headers) {
+            return None;
+        }
         let saved = documents::store(
             &self.services.blobs,
             &hub_facts.repository,

@@ -9,21 +9,9 @@ use darter_facts::fact::Subject;
 use http::Uri;
 
 use super::{file_url, paths};
+use crate::documents::KNOWN_PARAMETERS;
 use crate::endpoint::{Endpoint, unescape};
 use crate::outage::{SHORT_SILENCE_TIMEOUT, SILENCE_TIMEOUT};
-
-/// The query parameters that the URLs for loading a model are known to have. Any other may be a
-/// credential, so the response to a URL that has one is not recorded for outages.
-const KNOWN_PARAMETERS: [&str; 8] = [
-    "blobs",
-    "cursor",
-    "download",
-    "expand",
-    "expand[]",
-    "limit",
-    "recursive",
-    "securityStatus",
-];
 
 /// The endings of the file names of weights, data and their configuration. A *gated* repository
 /// restricts such files to approved users, but shows some others to everybody, such as its model
@@ -51,9 +39,9 @@ const GATED_ENDINGS: [&str; 19] = [
     ".zst",
 ];
 
-/// A grant's *class* says which items of a repository it covers. This class covers all files, and
-/// the list of branches and tags. The class of a grant for a single file is that file's path.
-const ALL_FILES_CLASS: &str = "files";
+/// A grant's *class* says which items of a repository it covers. This class covers all items. The
+/// class of a grant for a single file is that file's path.
+pub(super) const ALL_FILES_CLASS: &str = "files";
 
 /// The class of a grant for the list of branches and tags. A gated repository may hide that list
 /// from a client that sees its model card. No file has the path `/`, so this class differs from
@@ -156,25 +144,25 @@ impl HubResource {
 
     /// Returns the grant that a client needs for this read in an outage.
     pub(super) fn required_grant(&self) -> RequiredGrant {
-        let classes = self.grant_classes();
-        if classes.is_empty() {
-            RequiredGrant::Repository
-        } else {
-            RequiredGrant::FileClasses(classes)
-        }
+        RequiredGrant::FileClasses(self.grant_classes())
     }
 
     /// Returns the grant classes, any one of which covers this read. A successful read earns a
-    /// grant of the first class in the list. The list is empty if a grant for the repository,
-    /// without a class, is enough.
+    /// grant of the first class in the list.
     pub(super) fn grant_classes(&self) -> Vec<String> {
+        let query = self.query.as_deref().unwrap_or_default();
         match &self.item {
             HubItem::File(path) if GATED_ENDINGS.iter().any(|ending| path.ends_with(ending)) => {
                 vec![ALL_FILES_CLASS.into()]
             }
             HubItem::File(path) => vec![path.clone(), ALL_FILES_CLASS.into()],
             HubItem::Refs => vec![REFS_CLASS.into(), ALL_FILES_CLASS.into()],
-            HubItem::RevisionDescription | HubItem::Tree(_) => Vec::new(),
+            // A gated repository masks the hashes in these two for clients that may not read its
+            // files. A masked response earns no grant.
+            HubItem::RevisionDescription => {
+                vec![format!("description {query}"), ALL_FILES_CLASS.into()]
+            }
+            HubItem::Tree(path) => vec![format!("listing {query} {path}"), ALL_FILES_CLASS.into()],
         }
     }
 }

@@ -28,7 +28,7 @@ use super::file_url::{self, COMMIT_HEADER};
 use super::metadata::{ENTRY_NOT_FOUND_CODE, ERROR_CODE_HEADER, HubFile, parse_file};
 use super::outage::HubFacts;
 use super::refs::HubRefs;
-use super::resource::{DEFAULT_BRANCH, DESCRIPTION_QUERIES, HubItem};
+use super::resource::{ALL_FILES_CLASS, DEFAULT_BRANCH, DESCRIPTION_QUERIES, HubItem};
 use super::tree::{FIRST_PAGE_QUERY, NextPage, SearchKind, SearchResult, TreeSearch};
 use crate::adapter::Services;
 use crate::client_request::ClientRequest;
@@ -311,6 +311,12 @@ impl StaleSearch<'_> {
     async fn description(&self, commit: &str) -> Option<StaleContent> {
         let resource = &self.hub_facts.resource;
         let requested_query = resource.query.as_deref()?;
+        // Either may have hashes that a gated model masks for this client.
+        let all_files = RequiredGrant::FileClasses(vec![ALL_FILES_CLASS.to_owned()]);
+        let allows = self.access_check(all_files, Vec::new()).await;
+        if !allows(&self.hub_facts.local_fact(&Subject::Revision(commit.into()))) {
+            return None;
+        }
         // A description has its files' sizes and hashes only if its query has `blobs`.
         let has_requested_fields =
             |query: &&str| query.contains("blobs") || !requested_query.contains("blobs");

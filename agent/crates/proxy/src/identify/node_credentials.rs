@@ -137,25 +137,19 @@ pub(super) fn node_identity_for(
     let Item::Registry(path) = &client_request.item else {
         return None;
     };
-    // The password goes only to the registry in the image's name, and never to a pull-through
-    // cache. It is sent without TLS only if the operator has set `insecure_http`, and not because a
-    // client asks for `http://`. So the request must go to the same server as the registry's
-    // `https://` URL. `is_same_server` applies `insecure_http` to both URLs before it compares
-    // them.
+    // The provider is asked for the image's name at the contacted server, which is the registry or
+    // its pull-through cache. The password is sent without TLS only if the operator has set
+    // `insecure_http`, and not because a client asks for `http://`. So the request must go to the
+    // same server as the `https://` URL. `is_same_server` applies `insecure_http` to both URLs.
     let registry = &client_request.contacted_server;
     let https_url = Server::https(&registry.authority()).ok()?.url("/")?;
     let upstream_url = client_request.url();
-    let may_receive_password = *registry == client_request.named_server
+    let may_receive_password = (*registry == client_request.named_server
+        || client_request.is_at_pull_through_cache())
         && upstream.is_same_server(upstream_url, &https_url);
     // A query may contain credentials, or change the response.
     let has_query = upstream_url.query().is_some();
-    // The agent withholds a client's credentials if they are meant for another server. Such a
-    // request does not get the node identity either.
-    if !may_receive_password
-        || has_query
-        || !client_request.is_read()
-        || client_request.client_credentials_were_removed()
-    {
+    if !may_receive_password || has_query || !client_request.is_read() {
         return None;
     }
     let name = ImageName::from_registry_path(&registry.authority(), path)?;

@@ -168,6 +168,7 @@ impl IdentityCheck {
         }
         let mut bare_request = UpstreamRequest::new(client_request.url().clone(), HeaderMap::new());
         bare_request.auth.certificate = client_request.upstream_request.auth.certificate;
+        bare_request.namespace = client_request.upstream_request.namespace.clone();
         // The job poses as an image tag, so it is claimed at that tag's homes.
         let tag_homes = request.state.tags.homes.clone();
         Some(Self {

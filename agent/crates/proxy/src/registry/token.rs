@@ -6,17 +6,20 @@
 //! agent issues itself (see `crate::realm`). Such a token only carries the client's password or
 //! refresh token, and grants nothing by itself.
 
+pub(super) mod scopes;
+
 use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use bytes::Bytes;
 use darter_common::registry::RegistryPath;
 use darter_common::server::Server;
 use darter_config::WhenRegistryDown;
 use darter_swarm::verdict::Verdict;
 use darter_upstream::{UpstreamError, UpstreamRequest, token};
 use futures_util::future::BoxFuture;
-use http::header::{ACCEPT_ENCODING, AUTHORIZATION, CACHE_CONTROL};
+use http::header::{ACCEPT_ENCODING, AUTHORIZATION, CACHE_CONTROL, CONTENT_LENGTH};
 use http::{HeaderValue, Method, Request, StatusCode, Uri};
 use http_body_util::{BodyExt as _, Limited};
 use serde_json::{Value, json};
@@ -71,6 +74,9 @@ pub(crate) struct TokenRequest<'a> {
 
 /// The parameters of a request for a token, from the query of a GET or the body of a POST.
 struct TokenForm {
+    /// The query and the body that the token service gets.
+    query: Option<String>,
+    body: Bytes,
     /// The client's request, with the form's password as a Basic `Authorization`. A refresh token
     /// is put into that header as a password with an empty user name.
     upstream_request: UpstreamRequest,
@@ -99,7 +105,7 @@ impl Adapter for TokenRequest<'_> {
                 let body = body.await.map_err(|_| malformed)?;
                 saved_body.get_or_init(|| body.to_bytes());
             }
-            let form = TokenForm::parse(client_request);
+            let form = TokenForm::parse(client_request, self.target);
             let reply = match &self.target.realm {
                 Some(realm) => self.fetch_token(client_request, realm, &form).await?,
                 // The agent has generated the challenge itself in an outage, so the URL of this
@@ -129,7 +135,7 @@ impl Adapter for TokenRequest<'_> {
         _: Verdict,
     ) -> BoxFuture<'_, Option<StaleResponse<'_>>> {
         Box::pin(async move {
-            let form = TokenForm::parse(self.client_request);
+            let form = TokenForm::parse(self.client_request, self.target);
             let reply = self.substitute_token(&form)?;
             // If the token service is rate-limiting this client, and the cluster would serve the
             // client no image, a substitute token is useless. The client would get its 429 anyway,
@@ -144,7 +150,7 @@ impl Adapter for TokenRequest<'_> {
     /// Revokes the grants of the client's credentials if the token service has refused them.
     fn learn<'a>(&'a self, failure: &'a mut Failure) -> BoxFuture<'a, ()> {
         Box::pin(async move {
-            let form = TokenForm::parse(self.client_request);
+            let form = TokenForm::parse(self.client_request, self.target);
             let Some((identity, status)) =
                 self.identity(&form).zip(failure.upstream_refusal_status())
             else {
@@ -192,17 +198,19 @@ impl TokenRequest<'_> {
         realm: &Uri,
         form: &TokenForm,
     ) -> Outcome {
-        let url = match (client_request.requested_url.query(), realm.query()) {
+        let url = match (&form.query, realm.query()) {
             (None, _) => Ok(realm.clone()),
             (Some(query), None) => format!("{realm}?{query}").parse(),
             (Some(query), Some(_)) => format!("{realm}&{query}").parse(),
         };
         let url: Uri = url.map_err(|_| Refusal::Malformed("the query is invalid"))?;
-        let saved_body = client_request.notes.token_form.get();
-        let mut request = Request::new(saved_body.cloned().unwrap_or_default());
+        let mut request = Request::new(form.body.clone());
         *request.method_mut() = client_request.method.clone();
         *request.uri_mut() = url.clone();
         *request.headers_mut() = client_request.headers().clone();
+        if let Some(length) = request.headers_mut().get_mut(CONTENT_LENGTH) {
+            *length = form.body.len().into();
+        }
         // The agent reads the response, which must therefore not be compressed.
         request.headers_mut().remove(ACCEPT_ENCODING);
         request
@@ -432,46 +440,39 @@ impl TokenRequest<'_> {
             repository_name: challenged_name,
             ..
         } = self.target;
-        // `base_path` is the path that replaces the client's `/v2` in requests to the registry,
-        // such as `/v2/hub`. It is empty if the client uses the registry's own URLs. It may end in
-        // a suffix `?ns=...`, which keeps apart the repositories of two registries that one
-        // pull-through cache serves under the same URL.
-        let (base_path, suffix) =
-            base_path.split_at(base_path.find('?').unwrap_or(base_path.len()));
+        // The suffix `?ns=...` keeps apart the repositories of two registries that one pull-through
+        // cache serves under the same URL.
+        let suffix = &base_path[base_path.find('?').unwrap_or(base_path.len())..];
         let is_abbreviation = |scoped: &String| challenged_name.ends_with(&format!("/{scoped}"));
         let mut names: Vec<&String> = form.repository_names.iter().take(SCOPES_MAX).collect();
         if form.repository_names.is_empty() || form.repository_names.iter().any(is_abbreviation) {
             names.push(challenged_name);
         }
-        let mut repositories = Vec::new();
-        for name in names {
-            // With the `base_path` `/v2/hub`, a mirror's client says `team/app` for the registry's
-            // `hub/team/app`. A scope may have either name, so both readings are included.
-            for path in [format!("{prefix}/v2/{name}"), format!("{base_path}/{name}")] {
-                // The path of a made-up manifest `x` is parsed to validate the repository's name,
-                // and to get that name in the form that `Repository::name` has.
-                let path = RegistryPath::parse(&format!("{path}/manifests/x"));
-                if let Some(path) = path.filter(RegistryPath::is_manifest) {
-                    repositories.push(path.repository_with_path_prefix() + suffix);
-                }
-            }
-        }
-        repositories
+        // The path of a made-up manifest `x` is parsed to validate the repository's name, and to
+        // get that name in the form that `Repository::name` has.
+        let parse = |name| RegistryPath::parse(&format!("{prefix}/v2/{name}/manifests/x"));
+        let paths = names.into_iter().filter_map(parse);
+        paths
+            .filter(RegistryPath::is_manifest)
+            .map(|path| path.repository_with_path_prefix() + suffix)
+            .collect()
     }
 }
 
 impl TokenForm {
-    fn parse(client_request: &ClientRequest) -> Self {
-        let body = client_request.notes.token_form.get();
-        let query = client_request
-            .requested_url
-            .query()
-            .unwrap_or_default()
-            .as_bytes();
+    fn parse(client_request: &ClientRequest, target: &RealmTarget) -> Self {
+        let saved_body = client_request.notes.token_form.get();
+        let query = client_request.requested_url.query().map(|query| {
+            scopes::moved_to_project(query.as_bytes(), target).unwrap_or_else(|| query.to_owned())
+        });
+        let body = saved_body.cloned().unwrap_or_default();
+        let body = scopes::moved_to_project(&body, target).map_or(body, Bytes::from);
         let mut form = Self {
+            query: query.clone(),
+            body: body.clone(),
             upstream_request: client_request.upstream_request.clone(),
             // A body that has not been read (`None`) might contain any credentials.
-            has_only_known_credentials: body.is_some()
+            has_only_known_credentials: saved_body.is_some()
                 && matches!(client_request.method, Method::GET | Method::POST),
             has_refresh_token: false,
             repository_names: Vec::new(),
@@ -479,8 +480,9 @@ impl TokenForm {
         };
         let mut user = None;
         let mut secret = None;
-        for (name, value) in form_urlencoded::parse(query)
-            .chain(form_urlencoded::parse(body.map_or(&[], |bytes| bytes)))
+        let query = query.unwrap_or_default();
+        for (name, value) in
+            form_urlencoded::parse(query.as_bytes()).chain(form_urlencoded::parse(&body))
         {
             match &*name {
                 "scope" => {

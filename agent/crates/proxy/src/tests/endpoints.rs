@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU8, Ordering};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use darter_config::RuleConfig;
+use darter_config::{Config, RuleConfig};
 use darter_testing::{ScriptedReply, SeenRequest};
 use darter_upstream::ConnectionPolicy;
 use http_body_util::BodyExt as _;
@@ -19,6 +19,7 @@ use super::support::{
 };
 use crate::client_request::Item;
 use crate::endpoint::parser::{EndpointKind, Target};
+use crate::identify::logins::LoginOwners;
 use crate::settings::EndpointSettings;
 use crate::{hub, index};
 
@@ -438,4 +439,34 @@ async fn a_further_endpoint_gets_its_own_parser() {
     assert_eq!(response.status(), 200);
     let paths: Vec<String> = server.take().into_iter().map(|seen| seen.path).collect();
     assert_eq!(paths, ["/base/modules/files/files.example/a"]);
+}
+
+#[tokio::test]
+async fn a_login_for_one_name_of_the_agent_reaches_one_source() {
+    let server = RecordingRegistry::start(None, hello).await;
+    let mut setup = endpoints_setup(&server, "hub.example", true);
+    let address = server.server.address;
+    setup.hosts.insert("index.example:80".into(), address);
+    setup.settings.endpoints[1].1.url = "http://index.example".parse().unwrap();
+    let text = "endpoints: {hf: 'http://hub.example', pypi: 'http://index.example'}";
+    let config = Config::parse("f.yaml", text, std::iter::empty()).unwrap();
+    setup.settings.login_owners = LoginOwners::new(&config);
+    let proxy = setup.start().await;
+    let is_sent = async |proxy: &RunningProxy, path, headers: [(&str, &str); 2]| {
+        let (head, _) = proxy.get(path, &headers).await;
+        assert_eq!(head.status, 200, "{path} {headers:?}");
+        server.one().header(LOGIN.0).is_some()
+    };
+    let [by_address, by_name] = ["127.0.0.1", "localhost"].map(|name| ("host", name));
+    assert!(is_sent(&proxy, "/pypi/simple/a/", [LOGIN, by_address]).await);
+    assert!(is_sent(&proxy, "/hf/api/whoami", [LOGIN, by_name]).await);
+    assert!(!is_sent(&proxy, "/hf/api/whoami", [LOGIN, by_address]).await);
+    let token = ("authorization", "Bearer t");
+    assert!(is_sent(&proxy, "/hf/api/whoami", [token, by_address]).await);
+    let (head, _) = proxy.get("/pypi/simple/a/", &[LOGIN, by_name]).await;
+    assert_eq!((head.status.as_u16(), server.take().len()), (400, 0));
+
+    let port = proxy.mirror_of("http://files.example").await;
+    assert!(!is_sent(&port, "/a.json", [LOGIN, by_address]).await);
+    assert!(is_sent(&port, "/a.json", [LOGIN, ("user-agent", "npm/10.9.0")]).await);
 }

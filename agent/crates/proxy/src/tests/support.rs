@@ -81,6 +81,7 @@ pub(super) fn mirror_of(registry: String) -> ProxySettings {
             accepted_host_names: HostNames::default(),
         },
         endpoints: Vec::new(),
+        login_owners: Default::default(),
         s3: Default::default(),
         sealed_url_key: rand::random(),
         drain_timeout: Duration::from_secs(10),

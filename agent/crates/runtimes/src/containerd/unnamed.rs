@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
-use darter_common::url::redact;
+use darter_common::url::redact_except_path;
 use darter_config::HostPort;
 use toml_edit::DocumentMut;
 
@@ -202,7 +202,7 @@ fn problem_with_default(settings: &HostsConfig, agent_url: &str) -> Option<Probl
         format!(
             "name each registry in the agent's configuration:\nregistries:\n  \"docker.io\": \
              {{via: \"{}\"}}",
-            redact(api_base_url(url, table).unwrap_or_default())
+            redact_except_path(api_base_url(url, table).unwrap_or_default())
         ),
     ))
 }

@@ -15,7 +15,7 @@ use base64::engine::general_purpose::STANDARD;
 use clap::ArgAction;
 use darter_common::model::{self, Model};
 use darter_common::terminal;
-use darter_common::url::redact;
+use darter_common::url::{UNCLEAR_HOST_MESSAGE, has_clear_host, redact};
 use darter_config::{quantity, scalar};
 use http::header::{ACCEPT_ENCODING, AUTHORIZATION, HOST, HeaderMap, HeaderValue, USER_AGENT};
 use percent_encoding::percent_decode_str;
@@ -237,9 +237,9 @@ impl FromStr for SourceUrl {
         if text.trim().starts_with(model::SCHEME) {
             return Self::from_model(text.trim().parse()?, &UserHub::from_environment()?);
         }
-        let syntax_error = || "expected a URL such as https://example.org/file".to_owned();
+        let syntax_error = || UNCLEAR_HOST_MESSAGE.to_owned();
         let mut url = Url::parse(text.trim()).map_err(|_| syntax_error())?;
-        if !matches!(url.scheme(), "http" | "https") || url.host_str().is_none_or(str::is_empty) {
+        if !matches!(url.scheme(), "http" | "https") || !has_clear_host(url.as_str()) {
             return Err(syntax_error());
         }
         let authorization = basic_authorization(&url);

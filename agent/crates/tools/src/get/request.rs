@@ -117,13 +117,10 @@ impl FetchRoute<'_> {
             };
         }
         let explanation = hub::error_explanation(response.headers());
-        let by_source = matches!(self, Self::Upstream(_)) || is_relayed_refusal(response).await;
+        let by_source = matches!(self, Self::Upstream(_)) || is_relayed_refusal(&response);
         AttemptError::Status {
             who: if by_source {
                 upstream_name(url)
-            } else if status == StatusCode::FORBIDDEN {
-                // `is_relayed_refusal` has recognised an older agent's own refusal.
-                self.server_name(url)
             } else {
                 format!("{} (through the agent)", upstream_name(url))
             },
@@ -191,20 +188,15 @@ fn upstream_name(url: &Uri) -> String {
 /// directly: it may lock the account after repeated wrong passwords, or prolong its rate limit
 /// after further requests.
 ///
-/// Only a 401, a 403, a 429 or a model hub's 404 can be such a refusal. Any other error may be that
-/// of an older agent, which does not mark its own errors. It may also come from a different server
-/// than this command would reach, if the host's name resolves differently for the agent. A direct
-/// request after it is harmless.
-async fn is_relayed_refusal(mut response: Response<Incoming>) -> bool {
+/// Only a 401, a 403, a 429 or a model hub's 404 can be such a refusal. Any other error may come
+/// from a different server than this command would reach, if the host's name resolves differently
+/// for the agent. A direct request after it is harmless.
+fn is_relayed_refusal(response: &Response<Incoming>) -> bool {
     match response.status() {
-        StatusCode::UNAUTHORIZED | StatusCode::TOO_MANY_REQUESTS => true,
+        StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN | StatusCode::TOO_MANY_REQUESTS => true,
         // Only a model hub sends this header. So the agent has reached the hub itself, and a direct
         // request would get the same answer.
         StatusCode::NOT_FOUND => response.headers().contains_key("x-error-code"),
-        StatusCode::FORBIDDEN => {
-            let body = read_short_body(&mut response).await;
-            !body.is_some_and(|body| is_older_agents_refusal(&body))
-        }
         _ => false,
     }
 }
@@ -234,14 +226,6 @@ async fn read_short_body(response: &mut Response<Incoming>) -> Option<Bytes> {
     let body = Limited::new(response.body_mut(), REFUSAL_BYTES_MAX).collect();
     let body = timeout(AGENT_STALL_TIMEOUT, body).await.ok()?;
     body.ok().map(Collected::to_bytes)
-}
-
-/// Returns whether a body is that of a 403 which the agent has generated itself. This check is for
-/// older releases of the agent, which do not mark their own errors in `Proxy-Status`.
-fn is_older_agents_refusal(body: &[u8]) -> bool {
-    body.starts_with(b"this proxy does not connect to ")
-        || body.starts_with(b"this port serves only models ")
-        || body.ends_with(b" did not answer\n")
 }
 
 /// Returns the value of [`FILE_REQUEST_HEADER`], the header that asks the agent to serve the file

@@ -2,9 +2,9 @@
 //! does not rely on the kernel's optional protections against links that another user has put
 //! there.
 
-use std::fs::File;
+use std::fs::{File, Permissions};
 use std::io;
-use std::os::unix::fs::MetadataExt as _;
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, fchown};
 use std::path::Path;
 
 use rustix::fs::{Mode, OFlags};
@@ -49,10 +49,36 @@ pub(super) fn open_existing(path: &Path, access: OFlags) -> io::Result<ExistingF
     })
 }
 
+/// The permissions of a new file, before the umask applies.
+pub(super) const DEFAULT_MODE: u32 = 0o666;
+
 /// Creates a new file, failing if the path exists.
-pub(super) fn create_new(path: &Path) -> io::Result<File> {
+pub(super) fn create_new(path: &Path, mode: u32) -> io::Result<File> {
     let flags = OFlags::RDWR | OFlags::CREATE | OFlags::EXCL | SAFE_OPEN_FLAGS;
-    Ok(rustix::fs::open(path, flags, Mode::from_raw_mode(0o666))?.into())
+    Ok(rustix::fs::open(path, flags, Mode::from_raw_mode(mode))?.into())
+}
+
+/// Gives `file` the owner, the group and the permissions of the file at `replaced`, if there is one.
+/// Another user may have planted that file, so it never widens access in a sticky directory.
+pub(super) fn copy_access(replaced: &Path, file: &File) -> io::Result<()> {
+    let Ok(old) = std::fs::metadata(replaced) else {
+        return Ok(());
+    };
+    let directory = std::fs::metadata(super::parent_directory(replaced))?;
+    let is_shared_directory = Mode::from_raw_mode(directory.mode()).contains(Mode::SVTX);
+    if is_shared_directory && std::fs::symlink_metadata(replaced)?.uid() != file.metadata()?.uid() {
+        return Ok(());
+    }
+    let mut mode = old.mode() & 0o777;
+    // Only root may give a file away.
+    let _ = fchown(file, Some(old.uid()), None);
+    if file.metadata()?.gid() != old.gid() && fchown(file, None, Some(old.gid())).is_err() {
+        // The permissions were meant for another group.
+        mode &= !0o070;
+    }
+    // A file system without permissions, such as FAT, refuses this. The file then stays private.
+    let _ = file.set_permissions(Permissions::from_mode(mode));
+    Ok(())
 }
 
 /// Returns whether the user ID `owner` stands for this user on the file system of `path`. Some

@@ -31,6 +31,9 @@ const NAME_BYTES_MAX: usize = 255;
 /// The size of the buffer through which an earlier invocation's bytes are read for hashing.
 const READ_BUFFER_BYTES: usize = 1024 * 1024;
 
+/// The permissions of a file that only its owner may use.
+const PRIVATE_MODE: u32 = 0o600;
+
 /// The size limit for a state file. Only the entity tag can be long.
 const STATE_BYTES_MAX: u64 = 64 * 1024;
 
@@ -88,6 +91,12 @@ impl PartialFile {
         resume_key: &str,
     ) -> Result<(Self, ResumePoint), OutputError> {
         let resume_key_hash = blake3::hash(resume_key.as_bytes()).to_hex().to_string();
+        // A file that replaces another is private until it gets that file's permissions.
+        let mode = if target.path().exists() {
+            PRIVATE_MODE
+        } else {
+            own::DEFAULT_MODE
+        };
         for slot in 1..=SLOTS_MAX {
             let path = sibling_path(target.path(), slot, "part");
             let state_path = sibling_path(target.path(), slot, "state");
@@ -96,8 +105,8 @@ impl PartialFile {
             if matches!(existing_state, ExistingFile::Untrusted) {
                 continue;
             }
-            let locked =
-                open_and_lock(&path).map_err(|source| OutputError::write_failed(&path, source));
+            let locked = open_and_lock(&path, mode)
+                .map_err(|source| OutputError::write_failed(&path, source));
             if let Some(file) = locked? {
                 let resume_point =
                     read_resume_point(&file, &state_path, &resume_key_hash).unwrap_or_default();
@@ -154,8 +163,8 @@ impl PartialFile {
             boot: boot_id(),
         };
         let text = serde_json::to_vec(&state).map_err(|error| self.write_error(error.into()))?;
-        let written =
-            own::create_new(&self.state_path).and_then(|mut state| state.write_all(&text));
+        let written = own::create_new(&self.state_path, own::DEFAULT_MODE)
+            .and_then(|mut state| state.write_all(&text));
         written.map_err(|source| OutputError::write_failed(&self.state_path, source))?;
         self.keep_on_drop = true;
         Ok(())
@@ -214,6 +223,7 @@ impl PartialFile {
         verifier.verify()?;
         let renamed = self.file.sync_all().and_then(|()| {
             self.remove_state()?;
+            own::copy_access(&self.target, &self.file)?;
             fs::rename(&self.path, &self.target)
         });
         renamed.map_err(|source| OutputError::write_failed(&self.target, source))?;
@@ -307,12 +317,12 @@ fn sibling_path(target: &Path, slot: usize, kind: &str) -> PathBuf {
 
 /// Creates the partial file if it is missing. Returns `None` if another invocation has locked it,
 /// or if the path is not this user's own file.
-fn open_and_lock(path: &Path) -> io::Result<Option<File>> {
+fn open_and_lock(path: &Path, mode: u32) -> io::Result<Option<File>> {
     loop {
         let file = match own::open_existing(path, OFlags::RDWR)? {
             ExistingFile::Own(file) => file,
             ExistingFile::Untrusted => return Ok(None),
-            ExistingFile::Missing => match own::create_new(path) {
+            ExistingFile::Missing => match own::create_new(path, mode) {
                 Err(error) if error.kind() == io::ErrorKind::AlreadyExists => continue,
                 created => created?,
             },

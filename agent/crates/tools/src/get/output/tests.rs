@@ -297,3 +297,23 @@ fn non_file_paths_are_refused_at_once() {
     let long = OutputPath::new(&folder.path().join("a".repeat(255))).unwrap();
     assert!(PartialFile::open(&long, "u").is_ok());
 }
+
+#[tokio::test]
+async fn a_replaced_file_keeps_its_permissions() {
+    use std::os::unix::fs::PermissionsExt as _;
+
+    let folder = tempfile::tempdir().unwrap();
+    let path = folder.path().join("f");
+    let mode_of = |path: &Path| std::fs::metadata(path).unwrap().permissions().mode() & 0o777;
+    for mode in [0o600, 0o640, 0o755] {
+        std::fs::write(&path, "old").unwrap();
+        std::fs::set_permissions(&path, std::fs::Permissions::from_mode(mode)).unwrap();
+        let mut sink = FileSink::open(&OutputPath::new(&path).unwrap(), "u", &[]).unwrap();
+        assert_eq!(mode_of(&folder.path().join("f.darter-part")), 0o600);
+        sink.begin(None, Some(3)).await.unwrap();
+        sink.write("new".into()).await.unwrap();
+        sink.verify_and_rename().await.unwrap();
+        assert_eq!(std::fs::read(&path).unwrap(), b"new");
+        assert_eq!(mode_of(&path), mode);
+    }
+}

@@ -169,22 +169,13 @@ async fn a_relayed_refusal_is_not_retried_at_the_source() {
     ]
     .map(|value| [("proxy-status", value)]);
     type Case<'a> = (u16, &'a [(&'a str, &'a str)], &'a [u8], usize);
-    let cases: [Case<'_>; 10] = [
+    let cases: [Case<'_>; 7] = [
         (401, &[("www-authenticate", "Basic")], b"who?", 0),
         (403, &[], b"", 0),
         (403, &own, b"403 Forbidden\n", 0),
         (429, &[], b"slowly", 0),
         (403, &by_cdn, b"denied", 0),
         (403, &by_agent, b"any text", 1),
-        // Older agents are known by their texts.
-        (403, &own, b"127.0.0.1:80 did not answer\n", 1),
-        (
-            403,
-            &own,
-            b"this proxy does not connect to 127.0.0.1:80\n",
-            1,
-        ),
-        (403, &own, b"this port serves only models under /hf\n", 1),
         // The agent may resolve the upstream's name differently.
         (404, &[], b"", 1),
     ];
