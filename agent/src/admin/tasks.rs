@@ -198,7 +198,7 @@ pub(super) fn find_by_id_or_digest(
     views.min_by_key(|view| Reverse(view.cached_bytes))
 }
 
-/// Looks up a task. It may be stored whole, in parts, or as an excerpt.
+/// Looks up a task. It may be stored whole or in parts.
 fn find(task: TaskId, store: &Store, pulls: &Pulls) -> Option<TaskView> {
     if let Some((geometry, stored_pieces)) = store.peek(&task) {
         return Some(describe_task(&(task, geometry, stored_pieces), pulls));
@@ -210,11 +210,7 @@ fn find(task: TaskId, store: &Store, pulls: &Pulls) -> Option<TaskView> {
         let task_length = pulls.length_if_any_part_cached(&task)?;
         Some((task_length, ReceivedBytes::default()))
     };
-    let Some((length, received)) = pulls.recent_read_in_parts(&task).or_else(cached_in_parts)
-    else {
-        let (geometry, stored_pieces) = pulls.peek_excerpt(&task)?;
-        return Some(describe_task(&(task, geometry, stored_pieces), pulls));
-    };
+    let (length, received) = pulls.recent_read_in_parts(&task).or_else(cached_in_parts)?;
     let parts = pulls.peek_parts(task, length);
     Some(TaskView {
         task: task.to_string(),

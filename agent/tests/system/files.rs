@@ -536,7 +536,7 @@ async fn tight_stage(agents: usize) -> Stage {
     let mut plan = plan(agents);
     plan.built_in_limits.part_bytes = SHORT_PART;
     plan.built_in_limits.unsplit_file_bytes_max = 8 * SHORT_PART;
-    plan.built_in_limits.excerpt_range_bytes_max = SHORT_PART / 2;
+    plan.built_in_limits.short_range_bytes_max = SHORT_PART / 2;
     plan.overrides["cache"]["max_size"] = (SHORT_PART * 7 / 3).into();
     Stage::start(plan).await
 }

@@ -31,8 +31,7 @@ pub(crate) fn draw_small(rng: &mut StdRng, has_small_cache: bool) -> BuiltInLimi
     let mut built_in_limits = BuiltInLimits {
         unsplit_file_bytes_max: SHARED_BYTES_MIN as u64,
         part_bytes: *[24 << 10, 28 << 10, 48 << 10].choose(rng).unwrap(),
-        short_tail_bytes_max: *[24 << 10, 48 << 10].choose(rng).unwrap(),
-        excerpt_range_bytes_max: 1 << 20,
+        short_range_bytes_max: *[24 << 10, 48 << 10].choose(rng).unwrap(),
         withheld_bytes: 1 << 10,
         buffered_blob_bytes_min: 4 << 10,
         access_results_max: entries(rng.random_range(4..=8)),

@@ -25,19 +25,10 @@ pub struct BuiltInLimits {
     /// default needs new IDs for the segments. To get them, change the hash's context string in
     /// `exchange::pull::segments`.
     pub first_segment_bytes: u64,
-    /// The longest range at the end of a blob that may be a read of an archive's table of contents.
-    /// A longer range from inside the blob to its end counts as a resumed download, which is
-    /// refused if the client may have received wrong bytes earlier. If that longer range is
-    /// open-ended (`bytes=N-`) and the blob has a digest, the whole blob is pulled to verify it.
-    ///
-    /// The value has a second use. An excerpt is normally used only if fetching the blob's own,
-    /// larger pieces would waste more than a quarter of the range's length. But if a member already
-    /// has the excerpt, a range of up to this length may be read from it in any case, wherever the
-    /// range lies.
-    pub short_tail_bytes_max: u64,
-    /// The longest range that is read from an excerpt: a second task with a blob's bytes in small
-    /// pieces.
-    pub excerpt_range_bytes_max: u64,
+    /// The longest range that counts as a lazy read, such as that of an archive's table of
+    /// contents. The upstream serves it if the cluster cannot. A longer range counts as a chunk of
+    /// a download, or as a resumed one.
+    pub short_range_bytes_max: u64,
     /// The number of bytes at the end of a download that are withheld until the download has been
     /// verified. They include the footer of a zip or Parquet file. If a download is aborted as
     /// corrupt, its client thus resumes at an offset before the footer. The agent can refuse that
@@ -74,8 +65,7 @@ impl BuiltInLimits {
         unsplit_file_bytes_max: 1 << 30,
         part_bytes: 128 << 20,
         first_segment_bytes: 256 << 10,
-        short_tail_bytes_max: 8 << 20,
-        excerpt_range_bytes_max: 64 << 20,
+        short_range_bytes_max: 8 << 20,
         withheld_bytes: 128 << 10,
         buffered_blob_bytes_min: 1 << 20,
         // Enough for 1000 images of 8 blobs in the minute that a grant is cached, in at most 32 MiB

@@ -360,7 +360,7 @@ pub(crate) async fn execute(command: Command, pulls: &Arc<Pulls>) -> CommandRepl
 }
 
 /// Removes `task` from this node's cache, together with any copy of the same blob that is shared
-/// only among the clients of one upstream. Their parts and excerpts are removed too. The other
+/// only among the clients of one upstream. Their parts are removed too. The other
 /// members learn from gossip that this node no longer has the blob.
 pub async fn remove(task: TaskId, pulls: &Arc<Pulls>) -> CommandReply {
     let pulls = pulls.clone();

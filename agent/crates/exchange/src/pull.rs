@@ -1,7 +1,7 @@
 //! Turns a client's request for a blob into verified bytes. A node runs one pull per task, however
 //! many clients request it.
 //!
-//! A blob can be shared in three forms: whole, in parts, or through its excerpt.
+//! A blob can be shared in two forms: whole or in parts.
 //!
 //! [`Pulls`], in the module `pulls`, has three main kinds of state: the clients' recent `reads`,
 //! the `running` pulls, and what is known of wrong bytes (`integrity`). Members tell each other of
@@ -10,8 +10,8 @@
 //!
 //! **A read**, which serves one request of a client, takes three steps:
 //!
-//! 1. `plan` decides, without IO, which form serves each range of a `request`: the whole blob, its
-//!    `parts` or its `excerpt`. `forms` gathers what the plan needs to know.
+//! 1. `plan` decides, without IO, what serves each range of a `request`: the whole blob, its
+//!    `parts`, or the upstream. `forms` gathers what the plan needs to know.
 //! 2. `range_reader` reads the range and tracks its position. After an interruption it continues
 //!    where `plan::continuation` says: in another form, at the `successor` after a hot restart, or
 //!    `uncached` from the upstream. When the supplier changes, `remainder` checks that the rest
@@ -23,7 +23,7 @@
 //!
 //! `read` has the entry points, and adds the checks that span a whole range. `withhold` holds back
 //! the end of a download until such a check has passed. `file_digest` checks a file that is shared
-//! in parts against its digest, and `audit` does so for an excerpt. `no_cache` fetches a range
+//! in parts against its digest, and `whole_download` does so for a range. `no_cache` fetches a file
 //! again for `Cache-Control: no-cache`. `segments` reads files of unknown length. `task_read`
 //! describes a read of one task, so that a successor can continue it.
 //!
@@ -31,8 +31,7 @@
 //!
 //! - [`task`] has the pull's input and output: its streams and background jobs. The node's loop
 //!   makes the decisions.
-//! - `peer_jobs` fetches from peers, and `run` from the upstream. `scattered` fetches many ranges
-//!   with one request, and `range_limits` remembers how many ranges an upstream accepts in one.
+//! - `peer_jobs` fetches from peers, and `run` from the upstream.
 //!   `arriving` streams the upstream's bytes to readers before their piece is stored.
 //! - `clients` chooses the client whose URL and credentials the pull fetches with. `piece_ranges`
 //!   converts between byte ranges and pieces.
@@ -48,9 +47,10 @@
 //! **The cache:**
 //!
 //! - `by_digest` finds and removes tasks by their digest, with the help of `split_tasks`, the list
-//!   of the blobs that were read in parts or through an excerpt. It also finds a blob's
+//!   of the blobs that were read in parts. It also finds a blob's
 //!   *per-upstream copies*, each of which is shared only among the clients of one upstream, or of
 //!   one repository of an untrusted registry.
+//! - `cached_bytes` reads a few bytes of the cluster's copy, to compare them with the upstream's.
 //! - `in_memory` writes a small blob to the cache without a pull, when the proxy already has its
 //!   bytes in memory.
 //! - `held_files` serves blobs to peers from the files of held folders.
@@ -65,13 +65,12 @@ pub mod repair;
 pub mod task;
 
 mod arriving;
-mod audit;
 mod by_digest;
+mod cached_bytes;
 mod clients;
 mod download_stats;
 mod ended;
 mod error;
-mod excerpt;
 mod file_digest;
 mod forms;
 mod held_files;
@@ -89,7 +88,6 @@ mod plan;
 mod prefetch;
 mod pull_reader;
 mod pulls;
-mod range_limits;
 mod range_reader;
 mod read;
 mod reads;
@@ -100,13 +98,13 @@ mod request;
 mod run;
 mod running;
 mod runtime_blobs;
-mod scattered;
 mod segments;
 mod split_tasks;
 mod successor;
 mod task_read;
 mod uncached;
 mod waits;
+mod whole_download;
 mod withhold;
 
 pub use self::by_digest::is_per_upstream_copy_of;

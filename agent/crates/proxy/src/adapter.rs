@@ -174,9 +174,9 @@ pub(crate) struct Grant {
     pub(crate) headers: HeaderMap,
 }
 
-/// Keeps a client from splicing two versions of a file together. After the agent has aborted a
-/// download, it refuses a request that would resume within the bytes already sent, unless the
-/// request has `If-Range`.
+/// Keeps a client from splicing two versions of a file together. If the agent has aborted its
+/// download, that client can resume there only with `If-Range`, until it has begun again.
+#[derive(Clone, Copy)]
 pub(crate) struct VersionGuard {
     /// An ID that all versions of the file have in common (`file::name::all_versions_key`). It
     /// serves only as a key, and no pull has it.

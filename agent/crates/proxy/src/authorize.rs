@@ -14,8 +14,8 @@
 //! | `query` | the question of an access check (`AccessQuery`), and its result; an *item* is a blob or a manifest |
 //! | `check`, `headers` | send the request of a check; build and read the headers that describe the content |
 //! | `access_cache` | the cached grants and refusals of registries, which it stores in a `grant_cache` |
-//! | `grant_cache` | a generic bounded cache, which the adapters for files and the hub use too |
-//! | `files`, `destination` | let one check cover a file's short ranges; identify where a file's redirects lead |
+//! | `grant_cache` | a generic bounded cache, which the adapter for the hub uses too |
+//! | `files`, `destination` | remember earlier requests for files; identify where a file's redirects lead |
 //! | `issued` | the tokens that clients have fetched through the agent |
 //! | `grantee_names` | hashes credentials into the names under which facts store their grants |
 
@@ -95,8 +95,6 @@ pub(crate) struct Authorizer {
     /// Which clients have proved that they may read a repository's blobs, and not only its
     /// manifests.
     pub(crate) blob_grants: BlobGrants,
-    /// The cached access checks of files. Each also covers the short ranges that the same client
-    /// reads within `files::CHECK_TTL`.
     pub(crate) file_checks: FileChecks,
     /// The access checks of `file::access` that are in flight, by the hash of URL and credentials.
     /// Each yields the time at which the upstream sent bytes of the file for those credentials, if

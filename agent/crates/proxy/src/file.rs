@@ -3,17 +3,18 @@
 //!
 //! Every request needs an *access check*, in which the agent asks the upstream with the client's
 //! own URL and headers. A client therefore receives only files that the upstream would serve to it.
-//! As an exception, one client's requests for short ranges reuse a check for a few seconds. A
-//! changed file is a new task, so versions never mix.
+//! A changed file is a new task, so versions never mix.
 //!
-//! The module `access` makes the checks, and `name` decides which requests share a task. `earlier`
-//! computes the task under which an earlier release of darter has cached a file.
+//! The module `access` makes the checks, `name` decides which requests share a task, and `ends`
+//! notices a change that the file's validator hides. `earlier` computes the task under which an
+//! earlier release of darter has cached a file.
 //!
 //! A bypass has the reason `Unusual` if only the upstream can answer the request, and `Unsuited` if
 //! the response is unsuited for sharing.
 
 mod access;
 mod earlier;
+mod ends;
 pub(crate) mod name;
 
 use darter_common::headers::list_elements;
@@ -30,8 +31,9 @@ use http::header::{
 use http::{HeaderName, StatusCode};
 use tokio::time::Instant;
 
+use self::ends::Comparison;
 use crate::adapter::{Adapter, Content, ContentKind, Description, Grant, Services, VersionGuard};
-use crate::authorize::{AccessResult, destination};
+use crate::authorize::{AccessResult, check_file, destination};
 use crate::client_request::ClientRequest;
 use crate::outcome::{Failure, Reply, ServedFrom};
 use crate::{open, range};
@@ -83,33 +85,33 @@ impl Adapter for FileAdapter<'_> {
             {
                 return bypass(reason).await;
             }
-            if !range::parse_range_header(client_headers).is_servable_by_agent()
+            let requested = range::parse_range_header(client_headers);
+            if !requested.is_servable_by_agent()
                 || client_request.has_any_header(&UPSTREAM_CONDITIONS)
             {
                 return bypass(MissReason::Unusual).await;
             }
-            if hints.digest.is_some() {
-                // A request that names a digest never reuses an access check. The task's name
-                // includes the validator (`ETag` or `Last-Modified`) that the check has found. If
-                // the file has changed since a reused check, the pull would add new bytes to the
-                // old version's task. The pull would not compare validators, because
-                // `upstream_request.version` is cleared below. The digest would reveal the change
-                // too late, because a short range is served before the whole file is hashed.
-                services
-                    .authorizer
-                    .file_checks
-                    .forget(&client_request.upstream_request);
+            if requested.bytes_max() < open::SWARM_FILE_BYTES_MIN {
+                return bypass(MissReason::Small).await;
             }
-            let checks = &services.authorizer.file_checks;
-            // If the task's name leaves out this client's credentials, the client shares the task
-            // with clients that have other credentials. The check must then be a GET, because a
-            // successful HEAD does not prove that the client may read the file's bytes.
-            let needs_get = name::omits_credentials(&client_request.upstream_request, hints);
-            let check = access::describe(services, &client_request.upstream_request, needs_get);
-            let (length, mut headers) = match checks
-                .reuse_grant_or_check(&client_request.upstream_request, needs_get, check)
+            let access_result = match access::describe(services, &client_request.upstream_request)
                 .await
             {
+                Some(access_result) => access_result,
+                None => {
+                    // The link may work only once, so the first GET is the client's own. Its
+                    // response is dropped if a second GET shows that the file can be shared.
+                    let own_response = bypass(MissReason::Unusual).await?;
+                    let by_get = true;
+                    match check_file(&services.upstream, &client_request.upstream_request, by_get)
+                        .await
+                    {
+                        granted @ AccessResult::Granted { .. } => granted,
+                        _ => return Ok(own_response),
+                    }
+                }
+            };
+            let (length, mut headers) = match access_result {
                 AccessResult::Granted { length, headers } => (Some(length), headers),
                 AccessResult::UnknownLength { headers } => (None, headers),
                 AccessResult::Refused(response)
@@ -176,6 +178,20 @@ impl Adapter for FileAdapter<'_> {
                 // for a HEAD.
                 upstream_request.version = None;
             }
+            let mut is_access_proven = false;
+            if let (Some(named), Some(length), None) = (task, length, digest) {
+                match ends::compare(services, &upstream_request, named, length)
+                    .boxed()
+                    .await
+                {
+                    Comparison::NothingCached => {}
+                    Comparison::Current(current) => {
+                        task = Some(current);
+                        is_access_proven = true;
+                    }
+                    Comparison::Failed => return bypass(MissReason::Unusual).await,
+                }
+            }
             // A client that does not verify the file might resume an aborted download, and join two
             // versions of the file. The guard refuses such a resumption if `risks_version_change`
             // is true for the error that has aborted the download. It recognises the file by a key
@@ -188,12 +204,6 @@ impl Adapter for FileAdapter<'_> {
                     |error| matches!(error, PullError::ContentReplaced { .. })
                 },
             };
-            // With `needs_get`, or with a response that has `Cache-Control: public`, the task's
-            // name leaves out the client's credentials, so `access::describe` has already made a
-            // GET for this client. Otherwise it may only have made a HEAD, and
-            // `access::confirm_read_access` must prove the access.
-            let is_access_proven =
-                needs_get || name::is_shared_as_public(&upstream_request, &headers);
             let content = Content {
                 kind: ContentKind::File,
                 // These are the request's properties that affect how the swarm serves it, such as

@@ -13,6 +13,7 @@
 //!
 //! - `paths` and `resource` parse URLs.
 //! - `head` asks the hub to describe a file, `metadata` has the result, and `grants` caches it.
+//! - `git_hash` verifies a file that has no SHA-256.
 //! - `redirect` follows redirects within the hub, and `listing` rewrites the API's responses.
 //! - `outage` records the hub's responses as facts, and `refs` reads the commits that they name.
 //! - `prepare` saves a commit's list of files and its description before an outage. A commit's
@@ -23,6 +24,7 @@
 
 mod description;
 mod file_url;
+mod git_hash;
 mod grants;
 mod head;
 mod listing;
@@ -57,6 +59,7 @@ use http::header::{ACCEPT, ACCEPT_ENCODING, CONTENT_TYPE, RANGE};
 use http::{HeaderMap, HeaderValue, Method, Response, StatusCode, Uri};
 use tokio::time::timeout;
 
+use self::git_hash::GitHash;
 pub(crate) use self::grants::HubGrants;
 use self::metadata::{ERROR_CODE_HEADER, HubFile};
 use self::outage::HubFacts;
@@ -405,11 +408,11 @@ impl<'a> HubRequest<'a> {
                 documents::read(self.services, &self.hub_facts.as_ref()?.repository, &saved).await?
             }
             Some(FileBodyLocation::Task(_)) | None => {
-                let mut content = self.content(client_request, file);
+                let mut content = self.content(client_request, file.clone());
                 if let Some(FileBodyLocation::Task(task)) = body_location {
                     content.task = Some(task);
                 }
-                let outcome = open::open(self.services, &content).await;
+                let outcome = self.open_verified(content, &file).await;
                 // The swarm asks the hub only for bytes that no node has. So if the failure is the
                 // hub's, the cluster lacks the file.
                 if outcome.as_ref().is_err_and(Failure::stems_from_upstream) {
@@ -516,8 +519,8 @@ impl<'a> HubRequest<'a> {
     /// as a fact. That name depends on the client's credentials and the hub's redirect, so it
     /// cannot be derived later.
     async fn serve_and_save_file(&self, client_request: &ClientRequest, file: HubFile) -> Outcome {
-        let mut reply =
-            open::open(self.services, &self.content(client_request, file.clone())).await?;
+        let content = self.content(client_request, file.clone());
+        let mut reply = self.open_verified(content, &file).await?;
         let is_whole = is_whole(&reply);
         if let Some(hub_facts) = self
             .hub_facts
@@ -532,6 +535,17 @@ impl<'a> HubRequest<'a> {
             }
         }
         Ok(reply)
+    }
+
+    /// Opens a file. If git's hash identifies it, the swarm serves only a copy that matches.
+    async fn open_verified(&self, mut content: Content, file: &HubFile) -> Outcome {
+        if file.length >= SWARM_FILE_BYTES_MIN
+            && let Some(hash) = GitHash::of(file)
+            && !Box::pin(hash.verify(self.services, &content, file.length)).await
+        {
+            content.task = None;
+        }
+        open::open(self.services, &content).await
     }
 
     /// Forwards any request other than a GET or HEAD of a file, and rewrites the response where it

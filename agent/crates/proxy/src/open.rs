@@ -6,7 +6,6 @@
 //!
 //! - The bytes have failed their digest check.
 //! - The client resumes a download that may have wrong bytes.
-//! - The client asks a registry for several ranges of a blob in one request.
 //!
 //! After the headers are sent, a failure from which the read cannot recover closes the connection,
 //! so a truncated response never looks like a success.
@@ -25,7 +24,7 @@ use darter_swarm::retry::HEADERS_DELAY_MAX;
 use darter_tracker::{Digest, TaskId};
 use darter_upstream::{Credentials, UpstreamError, content_range, has_content_encoding};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
-use http::header::{ACCEPT_RANGES, ETAG, IF_RANGE, LAST_MODIFIED, RANGE};
+use http::header::{ACCEPT_RANGES, ETAG, IF_RANGE, LAST_MODIFIED, RANGE, USER_AGENT};
 use http::{HeaderMap, Method, Response, StatusCode};
 use tokio::time::timeout;
 
@@ -66,6 +65,7 @@ impl From<PullError> for NotServed {
             PullError::Poisoned => Refusal::DigestMismatch(error.into()).into(),
             // The client may already have wrong bytes, and must start again from the first byte.
             PullError::UnsafeResume => Refusal::UnsafeResume.into(),
+            PullError::RangeNotShared => Self::Miss(MissReason::Small, error.to_string()),
             error => Self::Miss(MissReason::Uncached, error_chain(&error)),
         }
     }
@@ -89,6 +89,12 @@ pub(crate) async fn open_with_upstream_takeover(
         let short_id = darter_common::readable::short_task_id(task);
         tracing::Span::current().record("task", tracing::field::display(short_id));
     }
+    if let Some(guard) = &content.version_guard
+        && !content.upstream_request.headers.contains_key(RANGE)
+    {
+        let aborted = &services.authorizer.file_checks.aborted_downloads;
+        aborted.lock().pop(&download_key(content, guard));
+    }
     let (reason, detail) = match from_swarm(services, content, takeover).await {
         Ok(reply) => return Ok(reply),
         Err(NotServed::Refused(refusal)) => return Err(refusal.into()),
@@ -103,14 +109,8 @@ pub(crate) async fn open_with_upstream_takeover(
         };
         tracing::warn!(%task, error = detail, "falling back to the {what}");
         services.metrics.record_fallback(FallbackReason::NoCache);
-        // The swarm may have failed because the file has changed, so the next request for the file
-        // must check access again.
-        services
-            .authorizer
-            .file_checks
-            .forget(&content.upstream_request);
     }
-    let response = from_upstream(services, content, reason).await?;
+    let response = from_upstream(services, content).await?;
     Ok(Reply::new(response, ServedFrom::Missed(reason, detail)))
 }
 
@@ -174,34 +174,41 @@ async fn from_swarm(
     } else {
         ranged_response(body, headers.clone(), ranges.first(), length)
     };
-    // Content has a guard if its URL does not name one version. A client that resumes could then
-    // get the rest of another version. After an error that risks this, the bytes sent so far are
-    // reported as wrong, so that `check_resumption` refuses to resume the download. The report
-    // names `all_versions_key`, a task ID that all versions of the file have in common.
-    if let Some(VersionGuard {
-        all_versions_key,
-        risks_version_change,
-    }) = content.version_guard
-    {
-        let authorizer = services.authorizer.clone();
-        let upstream_request = content.upstream_request.clone();
-        let blobs = services.blobs.clone();
-        let report_error = move |error: &BoxError, sent_bytes| {
-            // The file may have changed, so the client's retry must check access again.
-            authorizer.file_checks.forget(&upstream_request);
-            let evidence =
-                CorruptionEvidence::wrong_bytes_sent_up_to(last_range_start + sent_bytes);
-            let may_mix_versions = error.downcast_ref().is_some_and(risks_version_change);
-            may_mix_versions.then(|| blobs.clone().report_wrong_bytes(all_versions_key, evidence))
-        };
-        response = response.map(|body| body::reporting_errors(body, report_error));
-    }
+    response = response.map(|body| guarded(services, content, last_range_start, body));
     Ok(Reply::new(response, ServedFrom::Swarm(Some(task))))
 }
 
-/// Opens the ranges of a blob or file, and waits up to `HEADERS_DELAY_MAX` for the first bytes, or
-/// for all bytes if they are short ranges of a file (`RangeRequest::is_short`). A failure in that
-/// time leaves the caller free to forward the request.
+/// Makes an error in `body` that trips the content's [`VersionGuard`] record how far the download
+/// had got. `start` is the body's offset in the file.
+fn guarded(services: &Services, content: &Content, start: u64, body: ResponseBody) -> ResponseBody {
+    let Some(guard) = content.version_guard else {
+        return body;
+    };
+    let authorizer = services.authorizer.clone();
+    let key = download_key(content, &guard);
+    body::reporting_errors(body, move |error, sent_bytes| {
+        let mismatch = is_digest_mismatch(error).then_some(&PullError::Poisoned);
+        let error = error.downcast_ref().or(mismatch);
+        if error.is_some_and(guard.risks_version_change) {
+            let aborted = &authorizer.file_checks.aborted_downloads;
+            aborted.insert(key, start + sent_bytes);
+        }
+        None
+    })
+}
+
+/// Identifies a client's download by its URL, its credentials and its program.
+fn download_key(content: &Content, guard: &VersionGuard) -> blake3::Hash {
+    let mut hasher = blake3::Hasher::new();
+    hasher.update(guard.all_versions_key.digest().as_bytes());
+    if let Some(program) = content.upstream_request.headers.get(USER_AGENT) {
+        hasher.update(program.as_bytes());
+    }
+    hasher.finalize()
+}
+
+/// Opens the ranges of a blob or file, and waits up to `HEADERS_DELAY_MAX` for the first bytes. A
+/// failure in that time leaves the caller free to forward the request.
 pub(crate) async fn open_ranges(
     services: &Services,
     request: BlobRequest,
@@ -210,36 +217,22 @@ pub(crate) async fn open_ranges(
     let takeover = request.upstream_takeover.clone();
     let ranges = std::iter::once(&request.range).chain(&request.further_ranges);
     let length: u64 = ranges.map(|range| range.end - range.start).sum();
-    // A response for short ranges waits for all its bytes before it starts, so that it need not be
-    // broken off if the file has changed.
-    let is_short = request.is_file
-        && length <= range::SHORT_RANGES_BYTES_MAX
-        && range::parse_range_header(&request.upstream_request.headers).is_short();
     let mut rest = services.blobs.clone().open(request).await?;
-    let mut first_chunks = Vec::new();
-    let read_first_chunks = async {
-        let mut awaited_bytes: u64 = if is_short { length } else { 1 };
-        while awaited_bytes > 0 {
-            let Some(chunk) = rest.try_next().await? else {
-                let reason = AbortError::MissingBytes(length).to_string();
-                return Err(PullError::Unavailable { reason });
-            };
-            awaited_bytes = awaited_bytes.saturating_sub(chunk.len() as u64);
-            first_chunks.push(Ok(chunk));
-        }
-        Ok(())
-    };
     // After a timeout the headers are sent, and the body keeps waiting.
-    if let Ok(Err(error)) = timeout(HEADERS_DELAY_MAX, read_first_chunks).await {
-        return Err(error);
-    }
+    let first_chunk = match timeout(HEADERS_DELAY_MAX, rest.try_next()).await {
+        Ok(first_chunk) => Some(Ok(first_chunk?.ok_or_else(|| {
+            let reason = AbortError::MissingBytes(length).to_string();
+            PullError::Unavailable { reason }
+        })?)),
+        Err(_) => None,
+    };
     // The caller can no longer forward the request, so from now on the upstream also takes over
     // after a failure.
     if let Some(takeover) = &takeover {
         takeover.allow_after_failure();
     }
     let sent_bytes_metric = services.metrics.client_bytes.clone();
-    let chunks = stream::iter(first_chunks).chain(rest);
+    let chunks = stream::iter(first_chunk).chain(rest);
     let chunks = chunks.inspect_ok(move |chunk| {
         // The metric counts only bytes from the swarm.
         if !takeover
@@ -313,7 +306,6 @@ async fn open_file_of_unknown_length(
 async fn from_upstream(
     services: &Services,
     content: &Content,
-    reason: MissReason,
 ) -> Result<Response<ResponseBody>, Failure> {
     let upstream_request = &content.upstream_request;
     let forwarder = &services.forwarder;
@@ -325,24 +317,10 @@ async fn from_upstream(
     // `is_confirmed` says whether the upstream has confirmed that it serves this content. If it has
     // not, wrong bytes may be a sign-in page (see `verify_response`).
     let (follows_redirects, is_confirmed) = match content.kind {
-        // The registry may respond with a redirect, which clients that request several ranges of a
-        // blob do not follow. So the agent refuses such a request instead of forwarding it, and the
-        // client retries one range at a time. The adapter gives the reason `Unusual` for a request
-        // that only the upstream can answer, such as a conditional one. That is forwarded even if
-        // it has several ranges.
-        ContentKind::Blob { .. }
-            if reason != MissReason::Unusual
-                && matches!(
-                    range::parse_range_header(&upstream_request.headers),
-                    RangeRequest::Several(_)
-                ) =>
-        {
-            return Err(Refusal::UnservableRanges.into());
-        }
         ContentKind::Blob { is_confirmed, .. } => {
             // A client that reads ranges may have learned that this agent serves the blob without a
             // redirect, and may no longer follow one.
-            let expects_no_redirect = is_ranged && reason == MissReason::Uncached;
+            let expects_no_redirect = is_ranged && content.grant.is_ok();
             // The agent follows a pull-through cache's redirects itself, because the client does
             // not know of that cache, and the redirect may lead to a sign-in page.
             (is_pull_through_cache || expects_no_redirect, is_confirmed)
@@ -411,12 +389,6 @@ async fn verify_response(
     digest: Digest,
     is_confirmed: bool,
 ) -> Result<Response<ResponseBody>, Failure> {
-    let task_to_report = content.task.filter(|_| is_confirmed);
-    let guard = content.version_guard.as_ref();
-    // If the guard takes a digest mismatch (`Poisoned`) as a sign that the file's version may have
-    // changed, the wrong bytes are recorded under its `all_versions_key` too. The client then
-    // cannot resume this download.
-    let guard = guard.filter(|guard| (guard.risks_version_change)(&PullError::Poisoned));
     let (head, whole_body) = response.into_parts();
     let (chunks, length) = body::into_chunks(whole_body);
     let mut chunks = body::verified(chunks, digest, length);
@@ -430,14 +402,14 @@ async fn verify_response(
         first_chunk => first_chunk.ok().flatten(),
     };
     let mut whole_body = body::streamed(stream::iter(first_chunk).chain(chunks), length);
-    let all_versions_key = guard.map(|guard| guard.all_versions_key);
-    for key in task_to_report.into_iter().chain(all_versions_key) {
+    if let Some(task) = content.task.filter(|_| is_confirmed) {
         let blobs = services.blobs.clone();
         whole_body = body::reporting_errors(whole_body, move |error, sent_bytes| {
             let evidence = CorruptionEvidence::wrong_bytes_sent_up_to(sent_bytes);
-            is_digest_mismatch(error).then(|| blobs.clone().report_wrong_bytes(key, evidence))
+            is_digest_mismatch(error).then(|| blobs.clone().report_wrong_bytes(task, evidence))
         });
     }
+    let whole_body = guarded(services, content, 0, whole_body);
     Ok(Response::from_parts(head, whole_body))
 }
 
@@ -453,17 +425,23 @@ async fn check_resumption(
     range: &Range<u64>,
     length: u64,
 ) -> Result<(), Refusal> {
+    let intent = content.intent;
     // A client that sends `If-Range` checks the version itself.
-    let checks_version = content.upstream_request.headers.contains_key(IF_RANGE);
-    let guard = content.version_guard.as_ref().filter(|_| !checks_version);
-    let all_versions_key = guard.map(|guard| guard.all_versions_key);
-    for key in all_versions_key.into_iter().chain(content.task) {
-        let checked = services
-            .blobs
-            .check_resumption(key, length, content.intent, range);
-        checked.await.map_err(|_| Refusal::UnsafeResume)?;
+    let resumes_any_version = intent.may_resume
+        && (intent.is_open_ended || intent.resumes_with_closed_range)
+        && !content.upstream_request.headers.contains_key(IF_RANGE);
+    let aborted = &services.authorizer.file_checks.aborted_downloads;
+    if let Some(guard) = content.version_guard.filter(|_| resumes_any_version)
+        && let Some(reach) = aborted.get(&download_key(content, &guard))
+        && (1..=reach).contains(&range.start)
+    {
+        return Err(Refusal::UnsafeResume);
     }
-    Ok(())
+    let Some(task) = content.task else {
+        return Ok(());
+    };
+    let checked = services.blobs.check_resumption(task, length, intent, range);
+    checked.await.map_err(|_| Refusal::UnsafeResume)
 }
 
 /// Resolves the requested ranges. An empty list means the whole blob.

@@ -25,15 +25,6 @@ impl Adapter for OtherAdapter<'_> {
                 && !matches!(client_request.item, Item::TokenAtRegistryRealm);
             let miss = is_download.then_some(MissReason::Unusual);
             let outcome = self.services.forwarder.forward(client_request, miss).await;
-            // The URL may be that of a file. The agent caches its access check for a file for
-            // `authorize::files::CHECK_TTL`, together with the version that the upstream had then.
-            // The forwarded response may have told the client of a newer version. The cached check
-            // for this URL and these credentials is dropped, so that the client's next request does
-            // not get the older version.
-            self.services
-                .authorizer
-                .file_checks
-                .forget(&client_request.upstream_request);
             Ok(outcome?.into())
         })
     }

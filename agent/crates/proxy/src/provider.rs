@@ -28,6 +28,12 @@ pub trait BlobProvider: Send + Sync {
         length: u64,
     ) -> Result<BlobStream, PullError>;
 
+    /// Returns a range of the cluster's copy, if there is one. See [`Pulls::read_if_cached`].
+    async fn read_if_cached(
+        self: Arc<Self>,
+        request: BlobRequest,
+    ) -> Result<Option<Vec<u8>>, PullError>;
+
     /// Opens a file whose upstream declares no length. See [`Pulls::open_unknown_length`].
     fn open_unknown_length(
         self: Arc<Self>,
@@ -83,6 +89,13 @@ impl BlobProvider for Pulls {
         length: u64,
     ) -> Result<BlobStream, PullError> {
         Self::open_from_peers(&self, task, length, 0..length).await
+    }
+
+    async fn read_if_cached(
+        self: Arc<Self>,
+        request: BlobRequest,
+    ) -> Result<Option<Vec<u8>>, PullError> {
+        Self::read_if_cached(self, request).await
     }
 
     fn open_unknown_length(

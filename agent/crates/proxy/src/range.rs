@@ -19,19 +19,10 @@ use darter_upstream::parse_decimal;
 use http::header::{ACCEPT_RANGES, CONTENT_LENGTH, CONTENT_RANGE, CONTENT_TYPE, RANGE};
 use http::{HeaderMap, HeaderValue, Response, StatusCode};
 
-/// Maximum number of ranges per request, which is as many as the one lease of a scattered pull can
-/// cover. containerd's lazy-pulling snapshotters request all the ranges for one read at once. A
-/// request that exceeds this limit for a registry's blob gets a 400, after which a snapshotter
-/// requests one range at a time.
-const RANGES_MAX: usize = darter_swarm::scatter::RUNS_MAX;
-
-/// A request is *short* if its ranges add up to at most this many bytes. Short requests for a file
-/// may share one *access check*: the request with which the agent asks the upstream whether the
-/// client may read the file, and which version the file has. The response to a short request starts
-/// only once all its bytes have arrived, unless that takes more than 4 s (see `open::open_ranges`).
-/// So if the file has changed since the check, the agent finds out before the response starts, and
-/// does not have to break the response off.
-pub(crate) const SHORT_RANGES_BYTES_MAX: u64 = 1 << 20;
+/// Maximum number of ranges per request. containerd's lazy-pulling snapshotters request all the
+/// ranges for one read at once. A request that exceeds this limit for a registry's blob gets a 400,
+/// after which a snapshotter requests one range at a time.
+const RANGES_MAX: usize = 1024;
 
 /// A parsed `Range` header, not yet resolved against a length.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -56,20 +47,19 @@ impl RangeRequest {
         matches!(self, Self::Whole | Self::One(_) | Self::Several(_))
     }
 
-    /// Returns whether the ranges add up to at most [`SHORT_RANGES_BYTES_MAX`], whatever the
-    /// content's length. An open-ended range, such as `bytes=9-`, is therefore never short.
-    pub(crate) fn is_short(&self) -> bool {
+    /// Returns the most bytes that the ranges can add up to, whatever the content's length.
+    pub(crate) fn bytes_max(&self) -> u64 {
         let specs = match self {
             Self::One(spec) => std::slice::from_ref(spec),
             Self::Several(specs) => specs,
-            _ => return false,
+            _ => return u64::MAX,
         };
         let bytes = specs.iter().map(|spec| match *spec {
             RangeSpec::From(first, Some(last)) => last.saturating_sub(first).saturating_add(1),
             RangeSpec::From(_, None) => u64::MAX,
             RangeSpec::Last(bytes) => bytes,
         });
-        bytes.fold(0, u64::saturating_add) <= SHORT_RANGES_BYTES_MAX
+        bytes.fold(0, u64::saturating_add)
     }
 }
 

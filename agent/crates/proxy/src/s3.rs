@@ -252,9 +252,8 @@ impl S3Request<'_> {
             _ => RANGE_BYTES_MAX,
         };
         let mut known_object = self.state.objects.get(upstream_request, signer);
-        // A short range, of up to `range::SHORT_RANGES_BYTES_MAX`, is cheap to fetch from the
-        // store, so no note is read for it first. A range without an end always counts as long.
-        let is_long = !RangeRequest::One(spec).is_short();
+        // A short range is cheap to fetch from the store, so no note is read for it first.
+        let is_long = RangeRequest::One(spec).bytes_max() > 1 << 20;
         let relies_on_note = is_long && known_object.is_none();
         if relies_on_note {
             known_object = self.read_note(signer).await;

@@ -9,23 +9,37 @@ struct SigningScheme {
     /// A URL uses this scheme if it has all of these parameters.
     required_parameters: &'static [&'static str],
     signature_parameters: &'static [&'static str],
-    /// Parameters with this prefix also belong to the signature.
-    prefix: Option<&'static str>,
 }
 
 /// The schemes, with their parameters in lower case. In order, they are: S3's version 4; Google
 /// Cloud Storage's version 4; version 2 of both, which also fits CloudFront's canned policy;
-/// CloudFront's custom policy; and Azure's shared access signatures.
+/// CloudFront's custom policy; and Azure's shared access signatures, to which GitHub adds `jwt`.
 const SCHEMES: [SigningScheme; 5] = [
     SigningScheme {
         required_parameters: &["x-amz-signature", "x-amz-date"],
-        signature_parameters: &[],
-        prefix: Some("x-amz-"),
+        signature_parameters: &[
+            "x-amz-algorithm",
+            "x-amz-content-sha256",
+            "x-amz-credential",
+            "x-amz-date",
+            "x-amz-expires",
+            "x-amz-region-set",
+            "x-amz-s3session-token",
+            "x-amz-security-token",
+            "x-amz-signature",
+            "x-amz-signedheaders",
+        ],
     },
     SigningScheme {
         required_parameters: &["x-goog-signature", "x-goog-date"],
-        signature_parameters: &[],
-        prefix: Some("x-goog-"),
+        signature_parameters: &[
+            "x-goog-algorithm",
+            "x-goog-credential",
+            "x-goog-date",
+            "x-goog-expires",
+            "x-goog-signature",
+            "x-goog-signedheaders",
+        ],
     },
     SigningScheme {
         required_parameters: &["signature", "expires"],
@@ -34,22 +48,20 @@ const SCHEMES: [SigningScheme; 5] = [
             "expires",
             "awsaccesskeyid",
             "googleaccessid",
+            "x-amz-security-token",
             "key-pair-id",
         ],
-        prefix: None,
     },
     SigningScheme {
         required_parameters: &["signature", "policy", "key-pair-id"],
         signature_parameters: &["signature", "policy", "key-pair-id", "expires"],
-        prefix: None,
     },
     SigningScheme {
         required_parameters: &["sig", "sv", "sr"],
         signature_parameters: &[
             "sig", "sv", "sr", "sp", "st", "se", "sip", "spr", "si", "sdd", "skoid", "sktid",
-            "skt", "ske", "sks", "skv", "saoid", "suoid", "scid",
+            "skt", "ske", "sks", "skv", "saoid", "suoid", "scid", "jwt",
         ],
-        prefix: None,
     },
 ];
 
@@ -68,10 +80,20 @@ pub(crate) fn is_signature_parameter<'a>(
     SCHEMES
         .iter()
         .filter(|scheme| scheme.required_parameters.iter().all(url_has))
-        .any(|scheme| {
-            scheme.signature_parameters.contains(&name.as_str())
-                || scheme.prefix.is_some_and(|prefix| name.starts_with(prefix))
-        })
+        .any(|scheme| scheme.signature_parameters.contains(&name.as_str()))
+}
+
+/// Returns whether a query has a signature of S3 or Google Cloud Storage. Those cover the method, so
+/// the store would refuse a HEAD.
+pub(crate) fn is_signed_for_one_method(query: &str) -> bool {
+    let markers = [
+        "x-amz-signature",
+        "x-goog-signature",
+        "awsaccesskeyid",
+        "googleaccessid",
+    ];
+    let mut names = query.split('&').filter_map(|pair| pair.split('=').next());
+    names.any(|name| markers.contains(&name.to_ascii_lowercase().as_str()))
 }
 
 #[cfg(test)]
@@ -95,6 +117,10 @@ mod tests {
             ),
             ("Policy=a&Signature=b&Key-Pair-Id=c&size=large", "size"),
             ("sv=2022&sr=b&sp=r&se=x&sig=y&snapshot=z", "snapshot"),
+            (
+                "X-Amz-Date=c&X-Amz-Signature=d&x-amz-meta-a=1",
+                "x-amz-meta-a",
+            ),
             // These lack a required parameter, so they do not count as signatures.
             ("Signature=1", "Signature"),
             ("sig=1&sv=2", "sig sv"),

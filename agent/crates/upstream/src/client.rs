@@ -306,13 +306,7 @@ impl Upstream {
         host: &str,
         port: u16,
     ) -> Result<UpstreamStream, UpstreamError> {
-        // A *raw* connection carries any bytes, usually the client's TLS. So the outbound proxy of
-        // `HTTPS_PROXY` applies to it, and not that of `HTTP_PROXY`.
-        let is_raw = true;
-        Ok(self
-            .egress
-            .connect_without_server_tls(host, port, is_raw)
-            .await?)
+        Ok(self.egress.connect_tunnel(host, port).await?)
     }
 
     /// Returns whether requests for two URLs go to the same server.

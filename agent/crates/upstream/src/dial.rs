@@ -292,6 +292,22 @@ impl Dialer {
             .await
     }
 
+    /// Like [`Self::dial`], for the tunnel of a client on this machine. That client may also reach
+    /// the machine under its own name, which Debian maps to a loopback address.
+    async fn dial_for_tunnel(&self, host: &str, port: u16) -> Result<TcpStream, DialError> {
+        let host = canonical_host(host);
+        match self.dial(&host, port).await {
+            Err(DialError::AddressForbidden {
+                reason: filter::RefusedAddress::Loopback,
+                ..
+            }) if resolver::is_machine_in_hosts_file(&host).await => {
+                let may_be_local = true;
+                self.dial_allowed_address(&host, port, may_be_local).await
+            }
+            dialled => dialled,
+        }
+    }
+
     /// Resolves a canonical host, and connects to an address that the filter allows. `may_be_local`
     /// allows loopback and link-local addresses, except those from the Kubernetes cluster's DNS.
     async fn dial_allowed_address(

@@ -257,9 +257,9 @@ impl Upstream {
 
     /// Requests a blob with the client's headers and `extra_headers`, following redirects.
     ///
-    /// This follows a redirect from HTTPS to plain HTTP, as other HTTP clients do, but only if a
-    /// digest protects the bytes, the request is a file's access check, or the host is configured
-    /// for plain HTTP. [`crate::dial::filter`] checks the address of every hop.
+    /// This follows a redirect from HTTPS to plain HTTP, as other HTTP clients do, but only for a
+    /// registry's blob, or if the host is configured for plain HTTP. [`crate::dial::filter`] checks
+    /// the address of every hop.
     ///
     /// A redirect to another server removes all headers except a few that contain no credentials,
     /// such as `Accept` and `Range`. The removed headers are not restored if a later redirect leads

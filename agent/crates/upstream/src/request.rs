@@ -7,6 +7,7 @@ mod json;
 use std::borrow::Cow;
 use std::fmt;
 
+use darter_common::registry::RegistryPath;
 use darter_common::url::redact;
 use http::Uri;
 use http::header::{AUTHORIZATION, HeaderMap};
@@ -218,13 +219,13 @@ impl UpstreamRequest {
         }
     }
 
-    /// Returns whether a redirect may lead from HTTPS to HTTP. Only downloads and *access checks*,
-    /// which ask whether the client may read a file, call this. A request that requires a `version`
-    /// may not follow such a redirect. A download without one may, because its digest verifies the
-    /// bytes. An access check may too: it has no version yet, because it learns the version from
-    /// the response.
+    /// Returns whether a redirect may lead from HTTPS to HTTP. It may for the content of a registry
+    /// or a hub's storage that a digest verifies, since their clients follow it too. The client of
+    /// any other file may refuse to send a signed URL in the clear.
     pub(super) fn may_redirect_to_plain_http(&self) -> bool {
-        self.version.is_none()
+        let is_registry =
+            RegistryPath::parse(self.url.path()).is_some_and(|path| path.is_blob_or_manifest());
+        self.version.is_none() && (is_registry || self.redirects_to_storage)
     }
 }
 

@@ -95,7 +95,7 @@ impl Script {
             settings.built_in_limits = sizes::draw_small(&mut rng, settings.has_small_cache);
             // As with the real sizes, a long tail is most of its piece. `auto` makes one of 80 kB.
             if settings.piece_size == "auto" {
-                settings.built_in_limits.short_tail_bytes_max = 48 << 10;
+                settings.built_in_limits.short_range_bytes_max = 48 << 10;
             }
         }
         let mut author = Author {

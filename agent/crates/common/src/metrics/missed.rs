@@ -42,7 +42,7 @@ pub enum MissReason {
     /// The file or range is so short that downloading it costs no more than asking the upstream
     /// whether the client may have it. That applies to a file under 64 KiB. It also applies to a
     /// signed range of up to 4 MiB of an S3 object, if the upstream has answered that question with
-    /// the range itself.
+    /// the range itself, and to any other range that the cluster cannot serve.
     Small,
     /// No pull could begin to serve the request: none could start, or it failed before the response
     /// began.

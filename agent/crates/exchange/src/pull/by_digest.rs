@@ -4,37 +4,25 @@
 //! upstream is an untrusted registry. The task ID of such a *per-upstream copy* contains the digest
 //! and a hash of that upstream or repository.
 //!
-//! A blob can also be stored in parts, which are slices with a task each, or in an excerpt, a
-//! second task for short ranges. The IDs of parts and excerpts are hashes, and cannot be traced
-//! back to the digest. So the node saves a list of *split tasks* (`split_tasks`) in its cache
-//! directory: the tasks that were read in parts, and the per-upstream copies that were read through
-//! their excerpt. The IDs of the parts and the excerpts are computed from its entries.
+//! A blob can also be stored in parts, whose IDs are hashes that cannot be traced back to the
+//! digest. So the node saves a list of the tasks that were read in parts (`split_tasks`).
 //!
 //! `TaskId::content` is the digest of a task's bytes. `TaskId::digest` is the task's ID itself,
 //! which is written like a digest. The two are equal only for a blob that is named by its digest
 //! alone.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use darter_store::Removal;
 use darter_tracker::{Bitmap, Geometry, TaskId};
 use tokio::task::spawn_blocking;
-use tokio::time::sleep;
 
-use super::excerpt;
 use super::parts::parts_of;
-use super::plan::Form;
 use super::pulls::Pulls;
 
 /// At most this many of a task's parts are looked up in the cache. At 128 MiB each, they make up 1
 /// TiB.
 const SEARCHED_PARTS_MAX: u64 = 8192;
-
-/// How long the saving of `split_tasks` is delayed after a task was added because it is read
-/// through its excerpt. Many excerpts start together, and each save writes the whole list. A crash
-/// in this time loses the newest entries.
-const SAVE_DELAY: Duration = Duration::from_secs(5);
 
 /// Returns whether `task` is a per-upstream copy of `original`, a task whose ID is just a blob's
 /// digest.
@@ -43,51 +31,22 @@ pub fn is_per_upstream_copy_of(task: &TaskId, original: &TaskId) -> bool {
     task != original && task.content() == Some(*original.digest())
 }
 
-/// Records in `split_tasks` that a task is read in parts or through its excerpt, if its content has
-/// a known digest.
-pub(super) fn record_parts_or_excerpt(pulls: &Arc<Pulls>, task: TaskId, length: u64, form: Form) {
-    let Some(digest) = task.content() else {
-        return;
-    };
-    // If the task's ID is the digest itself, the ID of its excerpt can be computed from the digest,
-    // and needs no entry in the list.
-    let needs_listing = form == Form::Parts || digest != *task.digest();
-    if !needs_listing || pulls.running.is_stopping() {
+/// Records in `split_tasks` that a task is read in parts, if its content has a known digest.
+pub(super) fn record_parts(pulls: &Arc<Pulls>, task: TaskId, length: u64) {
+    if task.content().is_none() || pulls.running.is_stopping() {
         return;
     }
     let split_tasks = pulls.reads.split_tasks();
-    // `built_in_limits` returns the sizes that say how tasks are split, such as the length of a
-    // part.
-    let is_new_entry = split_tasks.insert(task, length, pulls.built_in_limits());
-    if !is_new_entry {
-        return;
-    }
-    let is_delayed = form != Form::Parts;
-    // A delayed save that is already waiting will include this task.
-    if is_delayed && !split_tasks.try_begin_save_delay() {
+    if !split_tasks.insert(task, length, pulls.built_in_limits()) {
         return;
     }
     let pulls_for_save = pulls.clone();
     pulls.running.spawn_awaited_on_stop(async move {
-        if is_delayed {
-            pulls_for_save
-                .running
-                .stopping()
-                .run_until_cancelled(sleep(SAVE_DELAY))
-                .await;
-            pulls_for_save.reads.split_tasks().end_save_delay();
-        }
         drop(spawn_blocking(move || pulls_for_save.reads.split_tasks().save()).await);
     });
 }
 
 impl Pulls {
-    /// Returns the geometry and the stored pieces of a task's excerpt.
-    #[must_use]
-    pub fn peek_excerpt(&self, task: &TaskId) -> Option<(Geometry, Bitmap)> {
-        self.context.store.peek(&excerpt::excerpt_id_of(task))
-    }
-
     /// Returns a task's length in bytes, as `split_tasks` has recorded it, if the cache has any of
     /// its parts.
     #[must_use]
@@ -111,20 +70,18 @@ impl Pulls {
         std::iter::once(original).chain(copies).collect()
     }
 
-    /// Removes [`Self::task_and_per_upstream_copies`] from the cache, each with its parts and its
-    /// excerpt. It blocks on the disk.
+    /// Removes [`Self::task_and_per_upstream_copies`] from the cache, each with its parts. It
+    /// blocks on the disk.
     pub(crate) fn remove_task_and_copies(&self, original: TaskId) -> Vec<Removal> {
         let store = &self.context.store;
         let with_copies = self.task_and_per_upstream_copies(original);
         let parts = with_copies.iter().flat_map(|task| self.stored_parts(*task));
-        let excerpts = with_copies.iter().map(excerpt::excerpt_id_of);
-        let excerpts = excerpts.filter(|excerpt| store.peek(excerpt).is_some());
-        let tasks = parts.chain(excerpts).chain(with_copies.iter().copied());
+        let tasks = parts.chain(with_copies.iter().copied());
         let removals: Vec<_> = tasks
             .map(|task| store.remove_unless_in_use(&task))
             .collect();
         // For the latest files that were read in parts, the node remembers the length and the
-        // number of downloaded bytes. If any task, part or excerpt was in use and so was not
+        // number of downloaded bytes. If any task or part was in use and so was not
         // removed, the node keeps these numbers for all of `with_copies`.
         if !removals.contains(&Removal::InUse) {
             self.reads.forget_reads_in_parts(&with_copies);

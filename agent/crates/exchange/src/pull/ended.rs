@@ -7,7 +7,6 @@ use darter_tracker::TaskId;
 
 use super::download_stats::{DownloadSummary, ReceivedBytes};
 use super::error::PullError;
-use super::excerpt::is_excerpt;
 use super::live::PullSnapshot;
 use super::names::ImageNames;
 use super::parts::whole_or_part_tasks;
@@ -45,9 +44,6 @@ pub(super) fn report(
     }
     summary.log(task, outcome);
     traces.record_root_span(task, node_key.id(), || summary.to_span());
-    // An excerpt only has the short ranges that clients have read, so its map of pieces would look
-    // like that of a failed pull.
-    let snapshot = snapshot.filter(|_| !is_excerpt(task));
     pulls.history.record(summary, snapshot);
 }
 
@@ -67,8 +63,8 @@ impl Pulls {
             .or_else(|| self.history.latest_name_of(task))
     }
 
-    /// Returns the last 4 final snapshots, newest first. Pulls of a single piece, excerpts, and
-    /// files in parts or segments leave none.
+    /// Returns the last 4 final snapshots, newest first. Pulls of a single piece, and files in parts
+    /// or segments leave none.
     #[must_use]
     pub fn ended_snapshots(&self) -> Vec<PullSnapshot> {
         self.history.snapshots()

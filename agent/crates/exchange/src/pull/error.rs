@@ -21,6 +21,10 @@ pub enum PullError {
         /// Why the blob is declined.
         reason: String,
     },
+    /// The cluster has no verified copy of the range, or fetching its pieces is not worthwhile.
+    /// Forward the request to the upstream.
+    #[error("it is a range that the cluster does not have")]
+    RangeNotShared,
     /// The upstream has replaced the content. Forward the request to the upstream.
     #[error("the swarm cannot handle the blob: {reason}")]
     #[serde(rename = "Replaced")]

@@ -1,7 +1,4 @@
-//! Gathers what `plan` needs to know about the forms of a requested blob, and runs the planner.
-//!
-//! A *form* is a way to share a range: as the whole blob, as its parts (large slices with a task
-//! each), or as its excerpt (a second task with the same bytes in small pieces).
+//! Gathers what `plan` needs to know about a requested range, and runs the planner.
 
 use std::future::ready;
 use std::ops::Range;
@@ -12,23 +9,22 @@ use darter_common::sizes::BuiltInLimits;
 use darter_swarm::holdings::{QUARTERS_ALL, quarters};
 use darter_swarm::node::SearchProgress;
 use darter_swarm::times;
-use darter_tracker::{Bitmap, Geometry, RegisterRequest, ServiceDownRequest, TaskId, Tracker as _};
+use darter_tracker::{Bitmap, Geometry, TaskId};
 use futures_util::{FutureExt as _, StreamExt as _};
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
+use super::by_digest;
+use super::error::PullError;
 use super::integrity::wrong_bytes;
 use super::parts::{TaskRange, part_at, split_range};
 use super::piece_ranges::{bytes_of, has_range, pieces_of};
-use super::plan::{Check, Failure, Form, Knowledge, Next, RangeRead, plan};
+use super::plan::{self, Check, Form, Knowledge, Next, Question, RangeRead, plan};
 use super::pulls::Pulls;
+use super::reads::MembersPieces;
 use super::request::BlobRequest;
-use super::{by_digest, excerpt, prefetch};
 
 /// How long a range that is read in parts waits for cache space for its first part.
 const CACHE_SPACE_TIMEOUT: Duration = times::TIMEOUT;
-
-/// How long planning waits for the reply to each call to the home.
-const HOME_CALL_TIMEOUT: Duration = times::BACKOFF;
 
 /// One range of a client's request, with the form and the `Check` that the planner has chosen.
 pub(super) struct PlannedRange {
@@ -36,9 +32,6 @@ pub(super) struct PlannedRange {
     pub(super) read: RangeRead,
     pub(super) known: Knowledge,
     pub(super) form: Form,
-    /// A check of the bytes, in addition to those of the store. For a client that sends `no-cache`,
-    /// it compares the bytes with the cluster's copy in another form. For a resumed download, it
-    /// withholds the response's end if the client's earlier bytes were wrong.
     pub(super) check: Check,
     /// The greatest offset that the client can reach before the digest is checked. It matters if
     /// the digest then does not match. The response is aborted, but the client may keep the wrong
@@ -48,107 +41,60 @@ pub(super) struct PlannedRange {
 }
 
 impl PlannedRange {
-    /// Plans a range. `scanned_bytes` is the length of the series of consecutive ranges that this
-    /// range continues; see [`Knowledge::scanned_bytes`].
+    /// Plans a range. For `scanned_bytes`, see [`Knowledge::scanned_bytes`].
+    ///
+    /// # Errors
+    /// [`PullError::RangeNotShared`] if the upstream must serve the range.
     pub(super) async fn new(
         blob: RequestedBlob,
         range: Range<u64>,
-        scanned_bytes: Option<u64>,
-    ) -> Self {
-        let read = RangeRead::new(&blob.request, range.clone());
-        let mut planned = Self {
-            known: Knowledge {
-                scanned_bytes,
-                ..blob.local_knowledge(&read, &range)
-            },
+        scanned_bytes: u64,
+    ) -> Result<Self, PullError> {
+        let read = RangeRead::new(&blob.request, range);
+        let mut known = Knowledge {
+            scanned_bytes,
+            ..blob.local_knowledge(&read)
+        };
+        let decision = blob.decide(&read, &mut known).await;
+        let (form, check) = decision.ok_or(PullError::RangeNotShared)?;
+        Ok(Self {
             blob,
             read,
-            form: Form::Whole,
-            check: Check::None,
+            known,
+            form,
+            check,
             resume_offset_max: u64::MAX,
-        };
-        // The planner refuses a range only after a failure, so the placeholders in `form` and
-        // `check` are always replaced.
-        if let Some((form, check)) = planned.decide(&range).await {
-            planned.form = form;
-            planned.check = check;
-        }
-        planned
+        })
     }
 
-    /// Chooses another form for `rest`, the unread bytes of the range, after the current form has
-    /// failed. Returns `false` if no form is left.
-    pub(super) async fn change_form(&mut self, failure: Failure, rest: &Range<u64>) -> bool {
-        if failure == Failure::UpstreamIgnoresRanges {
-            self.blob
-                .pulls
-                .reads
-                .record_upstream_ignores_ranges(self.blob.request.task);
-        }
-        // The cached results of searches for holders are from before the failure, so the members
-        // are asked again.
-        if self.read.suits_excerpt(self.blob.built_in_limits()) {
-            self.blob.forget_searches(rest);
-        }
-        let mut failed_forms = std::mem::take(&mut self.known.failed_forms);
-        failed_forms.push((self.form, failure));
-        self.known = Knowledge {
-            failed_forms,
-            ..self.blob.local_knowledge(&self.read, rest)
-        };
-        // The first plan's `Check` stays, because it covers the whole response.
-        let Some((form, _)) = self.decide(rest).await else {
+    /// Switches to parts because the cache has no room for the whole blob. Returns `false` if the
+    /// upstream must serve the range instead.
+    pub(super) async fn switch_to_parts(&mut self) -> bool {
+        self.known.lacks_room = true;
+        let decision = self.blob.decide(&self.read, &mut self.known).await;
+        // The response has been set up for its check, so the parts must need no other.
+        if decision != Some((Form::Parts, self.check)) {
             return false;
-        };
-        self.form = form;
-        true
-    }
-
-    /// Runs the planner, and asks the members whatever the planner needs to know. Returns `None` if
-    /// every form that could serve the range has failed.
-    async fn decide(&mut self, rest: &Range<u64>) -> Option<(Form, Check)> {
-        loop {
-            match plan(&self.read, &self.known, self.blob.built_in_limits()) {
-                Next::AskMembers(form) => {
-                    let members_have = self.blob.members_have(form, rest).boxed().await;
-                    self.known.members_have_form.push((form, members_have));
-                }
-                Next::Serve(form, check) => return Some((form, check)),
-                Next::Refuse => return None,
-            }
         }
-    }
-
-    /// Returns the request for `range` in the current form.
-    pub(super) fn request_for(&self, range: Range<u64>) -> BlobRequest {
-        self.blob.request_for(self.form, range)
+        self.form = Form::Parts;
+        true
     }
 
     /// Returns how long the first part may wait for cache space.
     pub(super) fn cache_space_timeout(&self) -> Duration {
         // After a failure the client has waited already, and the upstream can serve it instead.
-        if self.known.failed_forms.is_empty() {
-            CACHE_SPACE_TIMEOUT
-        } else {
+        if self.known.lacks_room {
             Duration::ZERO
+        } else {
+            CACHE_SPACE_TIMEOUT
         }
     }
 
-    /// Tells the modules `by_digest` and `prefetch` that the range is about to be read in the
-    /// current form.
+    /// Lets operators find the parts by the blob's digest, if the range is read from parts.
     pub(super) fn record_read_in_current_form(&self) {
         let RequestedBlob { pulls, request } = &self.blob;
-        // Operators find and remove tasks by digest. The IDs of parts and excerpts do not show the
-        // digest, so the module `by_digest` lists the blobs that are read in those forms.
-        if self.form != Form::Whole {
-            by_digest::record_parts_or_excerpt(pulls, request.task, request.length, self.form);
-        }
-        // The module `prefetch` tracks which layers a client requests. It knows a layer by the
-        // layer's own task ID, so it would not recognise the request for the excerpt. The client's
-        // original request is therefore recorded here. Dropping the returned guard also records
-        // that request as ended.
-        if self.form == Form::Excerpt {
-            drop(prefetch::record_request(pulls, request));
+        if self.form == Form::Parts {
+            by_digest::record_parts(pulls, request.task, request.length);
         }
     }
 
@@ -183,75 +129,83 @@ impl RequestedBlob {
         self.pulls.built_in_limits()
     }
 
-    /// Returns the request for a range in the given form. For `Form::Parts`, the request still has
-    /// the whole file's task, and is split into parts later.
-    pub(super) fn request_for(&self, form: Form, range: Range<u64>) -> BlobRequest {
-        let task = match form {
-            Form::Excerpt => excerpt::excerpt_id_of(&self.request.task),
-            Form::Whole | Form::Parts => self.request.task,
-        };
+    /// Returns the request for one range of the blob.
+    pub(super) fn request_for(&self, range: Range<u64>) -> BlobRequest {
         BlobRequest {
-            task,
             range,
+            further_ranges: Vec::new(),
             ..BlobRequest::clone(&self.request)
         }
     }
 
-    /// Returns the ranges of the tasks that store `range` in the given form.
-    fn task_ranges(&self, form: Form, range: &Range<u64>) -> Vec<TaskRange> {
-        let BlobRequest { task, length, .. } = *self.request;
-        let task = match form {
-            Form::Parts => return split_range(&task, length, range, self.built_in_limits()),
-            Form::Whole => task,
-            Form::Excerpt => excerpt::excerpt_id_of(&task),
-        };
-        vec![TaskRange {
-            task,
-            task_length: length,
-            range: range.clone(),
-        }]
+    /// Runs the planner, and asks the members whatever it needs to know.
+    async fn decide(&self, read: &RangeRead, known: &mut Knowledge) -> Option<(Form, Check)> {
+        loop {
+            match plan(read, known, self.built_in_limits()) {
+                Next::Ask(question) => {
+                    let answer = self.answer(question, &read.range).boxed().await;
+                    known.answers.push((question, answer));
+                }
+                Next::Serve(form, check) => return Some((form, check)),
+                Next::Forward => return None,
+            }
+        }
     }
 
-    /// Returns what this node knows about the `rest` of a read, without sending a request. Leaves
-    /// out what the planner does not consult for this kind of read.
-    fn local_knowledge(&self, read: &RangeRead, rest: &Range<u64>) -> Knowledge {
+    async fn answer(&self, question: Question, range: &Range<u64>) -> bool {
+        match question {
+            Question::HasRange(form) => self.cluster_has(form, range).await,
+            Question::HasVerifiedRange(form) => self.cluster_has_verified(form, range).await,
+            Question::MayHaveServedEarlierBytes => self.finds_holder_of_earlier_bytes().await,
+        }
+    }
+
+    /// Returns the ranges of the tasks that store `range` in the given form.
+    pub(super) fn task_ranges(&self, form: Form, range: &Range<u64>) -> Vec<TaskRange> {
+        let BlobRequest { task, length, .. } = *self.request;
+        match form {
+            Form::Parts => split_range(&task, length, range, self.built_in_limits()),
+            Form::Whole => vec![TaskRange {
+                task,
+                task_length: length,
+                range: range.clone(),
+            }],
+        }
+    }
+
+    /// Returns what this node knows about a read without sending a request.
+    pub(super) fn local_knowledge(&self, read: &RangeRead) -> Knowledge {
         let pulls = &self.pulls;
         let task = &self.request.task;
         let store = &pulls.context.store;
         let mut known = Knowledge {
             has_whole_blob: pulls.find_complete(task).is_some(),
-            // With this setting, readers get no byte until the whole blob has matched its digest.
             verifies_before_stream: store.verifies_before_stream(),
             ..Knowledge::default()
         };
-        // This is true if a slow disk has made this node stream the blob without storing it, and
-        // the client now asks for the remaining bytes.
+        if read.range == (0..read.length) {
+            return known;
+        }
         known.is_rest_of_truncated_blob = read.range.start > 0
             && read.intent.is_open_ended
             && pulls.reads.was_stream_only(*task)
             && (store.is_stream_only(task)
                 || store.peek(task).is_none_or(|(_, pieces)| pieces.is_empty()));
-        // A range that is the rest of the file may come from a client that resumes a download.
-        let may_resume_download = read.resumption(self.built_in_limits()).is_some();
-        if may_resume_download {
-            known.has_bytes_before_range = self.is_cached(Form::Whole, &(0..read.range.start));
-            known.member_may_have_served_earlier_bytes = self.knows_holder_of_earlier_bytes();
-        }
-        if read.suits_excerpt(self.built_in_limits()) {
-            // The usual form is the one in which a download of the whole blob is shared.
-            let usual_form = read.whole_download_form(self.built_in_limits());
-            let is_full = |quarters| quarters == QUARTERS_ALL;
-            known.is_pulling_whole_blob = pulls.running.is_pulling_whole_blob(task);
-            known.is_verified_elsewhere =
-                read.has_digest && self.announced_quarters(task).any(is_full);
-            known.upstream_ignores_ranges = pulls.reads.upstream_ignores_ranges(*task);
-            known.local_forms = vec![usual_form, Form::Excerpt];
-            known.local_forms.retain(|form| self.is_cached(*form, rest));
-            known.usual_and_excerpt_upstream_bytes = self
-                .upstream_bytes(usual_form, rest)
-                .zip(self.upstream_bytes(Form::Excerpt, rest));
-        }
+        known.has_bytes_before_range = read.resumption(self.built_in_limits()).is_some()
+            && self.is_cached(Form::Whole, &(0..read.range.start));
+        known.is_pulling_whole_blob = pulls.running.is_pulling_whole_blob(task);
+        known.is_worth_downloading = self.is_worth_downloading();
+        let form = plan::form(read, &known, self.built_in_limits());
+        known.rounded_bytes = self.rounded_bytes(form, &read.range).unwrap_or(u64::MAX);
         known
+    }
+
+    /// Returns whether a download of the whole blob is likely to leave a verified copy. If one has
+    /// just ended and left none, each further range would only repeat it.
+    pub(super) fn is_worth_downloading(&self) -> bool {
+        let BlobRequest { task, length, .. } = *self.request;
+        length <= self.pulls.context.store.max_bytes()
+            && !self.pulls.reads.has_recent_whole_download(task)
     }
 
     /// Returns whether this node has all of a range in the given form.
@@ -272,7 +226,7 @@ impl RequestedBlob {
 
     /// Returns how many bytes the upstream would send for a range in the given form, once the range
     /// is rounded to whole pieces. Returns `None` if a task of that form has no valid geometry.
-    fn upstream_bytes(&self, form: Form, range: &Range<u64>) -> Option<u64> {
+    fn rounded_bytes(&self, form: Form, range: &Range<u64>) -> Option<u64> {
         let mut bytes = 0;
         for TaskRange {
             task,
@@ -293,123 +247,83 @@ impl RequestedBlob {
         holders.into_iter().map(|(_, quarters)| quarters)
     }
 
-    /// Returns whether the members together have all of a range in the given form.
-    async fn members_have(&self, form: Form, range: &Range<u64>) -> bool {
-        let is_large_file = self.request.is_file
-            && self
-                .built_in_limits()
-                .exceeds_split_threshold(self.request.length);
-        if form == Form::Whole && is_large_file {
-            return self.member_has_unsplit_file(range.start).await;
+    /// Returns whether this node, or else the other members together, have all of a range.
+    pub(super) async fn cluster_has(&self, form: Form, range: &Range<u64>) -> bool {
+        if self.is_cached(form, range) {
+            return true;
         }
-        for TaskRange {
-            task,
-            task_length,
-            range,
-        } in self.task_ranges(form, range)
-        {
-            let Ok(geometry) = self.pulls.known_or_new_geometry(&task, task_length) else {
-                return false;
-            };
-            // A cached search is reused only while gossip names the same holders.
-            let cached_search = self
-                .pulls
-                .reads
-                .cached_search(task, self.pulls.announced_holders(&task));
-            let members_pieces = cached_search
-                .pieces_of_any_member
-                .get_or_init(|| self.search(task, geometry))
-                .await;
-            if !has_range(&geometry, members_pieces, task_length, &range) {
+        for slice in self.task_ranges(form, range) {
+            let found = self.members_pieces(slice.task, slice.task_length).await;
+            if !found.is_some_and(|(geometry, found)| {
+                has_range(&geometry, &found.of_any, slice.task_length, &slice.range)
+            }) {
                 return false;
             }
         }
         true
     }
 
-    /// Drops the cached searches for a range, so that the next [`Self::members_have`]
-    /// asks the members again.
-    fn forget_searches(&self, range: &Range<u64>) {
-        for form in [Form::Whole, Form::Parts, Form::Excerpt] {
-            for TaskRange { task, .. } in self.task_ranges(form, range) {
-                self.pulls.reads.forget_search(&task);
+    /// Returns whether each task of a range is complete on some member. A part has no digest, so
+    /// the last part must be complete too: the download has then reached the file's check, which
+    /// discards wrong parts.
+    async fn cluster_has_verified(&self, form: Form, range: &Range<u64>) -> bool {
+        let length = self.request.length;
+        let mut slices = self.task_ranges(form, range);
+        if form == Form::Parts {
+            slices.extend(self.task_ranges(form, &(length - 1..length)));
+        }
+        for slice in slices {
+            let mut announced = self.announced_quarters(&slice.task);
+            if self.pulls.find_complete(&slice.task).is_some()
+                || announced.any(|quarters| quarters == QUARTERS_ALL)
+            {
+                continue;
+            }
+            let found = self.members_pieces(slice.task, slice.task_length).await;
+            if !found.is_some_and(|(_, found)| found.is_complete_on_one) {
+                return false;
             }
         }
+        true
     }
 
-    /// Asks all members for their pieces of a task, and returns the union of those that are
-    /// reported within [`times::SILENCE`]. Pieces of another `geometry` do not count.
-    async fn search(&self, task: TaskId, geometry: Geometry) -> Bitmap {
-        let mut members_pieces = Bitmap::new(geometry.pieces());
+    /// Returns what the other members have of a task, or `None` if it has no valid geometry.
+    async fn members_pieces(&self, task: TaskId, length: u64) -> Option<(Geometry, MembersPieces)> {
+        let pulls = &self.pulls;
+        let geometry = pulls.known_or_new_geometry(&task, length).ok()?;
+        // A cached search is reused only while gossip names the same holders.
+        let cached = pulls
+            .reads
+            .cached_search(task, pulls.announced_holders(&task));
+        let found = cached.found.get_or_init(|| self.search(task, geometry));
+        Some((geometry, found.await.clone()))
+    }
+
+    /// Asks all members for their pieces of a task, and waits at most [`times::SILENCE`].
+    async fn search(&self, task: TaskId, geometry: Geometry) -> MembersPieces {
+        let mut of_any = Bitmap::new(geometry.pieces());
         let deadline = Box::pin(sleep(times::SILENCE));
         let mut search = self.pulls.find_holders(task).take_until(deadline);
         while let Some(progress) = search.next().await {
             match progress {
-                SearchProgress::Holder(holder) if holder.geometry == geometry => {
-                    members_pieces.add_all(&holder.have)
+                SearchProgress::Holder(holder) if holder.geometry != geometry => {}
+                SearchProgress::Holder(holder) if !holder.have.is_full() => {
+                    of_any.add_all(&holder.have)
                 }
-                SearchProgress::Holder(_) => {}
-                // A member is verifying its container runtime's copy of the blob, and will then
-                // have all pieces.
-                SearchProgress::VerifyingRuntimeBlob => {
-                    members_pieces = Bitmap::full(geometry.pieces())
+                // A member that verifies its container runtime's copy will then have all pieces.
+                SearchProgress::Holder(_) | SearchProgress::VerifyingRuntimeBlob => {
+                    return MembersPieces {
+                        of_any: Bitmap::full(geometry.pieces()),
+                        is_complete_on_one: true,
+                    };
                 }
-                // `ResponsiveMembersAnswered` means that all members have answered, except those
-                // that failed to answer an earlier search.
                 SearchProgress::ResponsiveMembersAnswered | SearchProgress::Over => break,
             }
-            if members_pieces.is_full() {
-                break;
-            }
         }
-        members_pieces
-    }
-
-    /// Returns whether a member, possibly this node, has a file as one task although the file is
-    /// long enough to be split into parts. `offset` is where the read continues. Only earlier
-    /// releases leave such a file unsplit. Those releases do not answer searches for holders, so
-    /// this relies on gossip and on the home.
-    async fn member_has_unsplit_file(&self, offset: u64) -> bool {
-        let pulls = &self.pulls;
-        let task = &self.request.task;
-        if pulls.find_complete(task).is_some() || pulls.running.get(task).is_some() {
-            return true;
+        MembersPieces {
+            of_any,
+            is_complete_on_one: false,
         }
-        // A node that has begun to read the file in parts goes on reading it in parts.
-        let part = part_at(task, offset, self.built_in_limits());
-        if pulls.reads.recent_read_in_parts(task).is_some() || pulls.find_complete(&part).is_some()
-        {
-            return false;
-        }
-        pulls.is_cached_or_announced(task) || self.home_knows_holder().await
-    }
-
-    /// Asks the home whether a member has the file as one task. Gossip does not suffice, because
-    /// the holders may have sent their announcements before this node started.
-    async fn home_knows_holder(&self) -> bool {
-        let BlobRequest { task, length, .. } = *self.request;
-        let tracker = &self.pulls.context.tracker;
-        let Some(home) = tracker.home(&task) else {
-            return false;
-        };
-        let geometry = None;
-        let own_pieces = None;
-        let request = RegisterRequest::new(task, geometry, own_pieces);
-        let Ok(Ok(response)) = timeout(HOME_CALL_TIMEOUT, tracker.register(home, request)).await
-        else {
-            return false;
-        };
-        // This node has registered only to get the home's reply. So it leaves the task again, with
-        // the call `service_down`, unless a pull has started meanwhile.
-        if self.pulls.running.get(&task).is_none() {
-            let cancellation = tracker.service_down(home, ServiceDownRequest { task });
-            let _ = timeout(HOME_CALL_TIMEOUT, cancellation).await;
-        }
-        // The home names `neighbours` only if other members have the task or are pulling it.
-        let is_same_length = response
-            .geometry
-            .is_some_and(|geometry| geometry.length() == length);
-        is_same_length && !response.neighbours.is_empty()
     }
 
     /// Returns the tasks from which a whole download may have got its first byte. A large file is
@@ -441,7 +355,7 @@ impl RequestedBlob {
 
     /// Like [`Self::knows_holder_of_earlier_bytes`], but also asks the members, because gossip may
     /// have dropped a holder's announcement.
-    pub(super) async fn finds_holder_of_earlier_bytes(&self) -> bool {
+    async fn finds_holder_of_earlier_bytes(&self) -> bool {
         let is_possible_holder = |progress| match progress {
             SearchProgress::Holder(holder) => {
                 ready(self.may_have_earlier_bytes(quarters(&holder.have)))

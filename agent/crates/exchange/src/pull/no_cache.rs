@@ -1,7 +1,6 @@
-//! Fetches a range, or a file without a digest, again for `Cache-Control: no-cache`.
+//! Fetches a file without a digest again for `Cache-Control: no-cache`.
 //!
-//! No digest checks these bytes, because a digest covers only a whole blob. So if the upstream has
-//! once sent wrong bytes, they can stay in the cluster. A client that sends `no-cache` therefore
+//! If the upstream has once sent wrong bytes, only a comparison shows that. The client therefore
 //! receives fresh bytes from the upstream, which are compared with the cluster's. If they differ,
 //! the upstream is asked a second time. If it repeats the fresh bytes, the members discard those
 //! copies of the task that contain the old bytes.
@@ -12,14 +11,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use darter_store::{Blob, BlobStatus};
+use darter_store::Blob;
 use darter_swarm::times;
 use darter_tracker::{Bitmap, PieceDigest, PieceIndex};
 use darter_upstream::{RangeBody, UpstreamError};
 
 use super::integrity::wrong_bytes::{self, CorruptionEvidence, WrongCopy};
 use super::piece_ranges::pieces_of;
-use super::plan::RangeRead;
 use super::pulls::Pulls;
 use super::request::BlobRequest;
 use super::run::ENDED_EARLY;
@@ -42,13 +40,7 @@ impl NoCacheRequest {
     /// Call this before the task's blob is opened in the cache, which may start a pull. Returns
     /// `None` if the client has not sent `no-cache`, or if the blob's digest will check the bytes.
     pub(super) fn prepare(pulls: &Arc<Pulls>, request: &BlobRequest) -> Option<Self> {
-        let wanted = RangeRead::new(request, request.range.clone());
-        let built_in_limits = pulls.built_in_limits();
-        // For an open-ended range of more than 8 MiB, the whole blob is pulled, so the digest
-        // checks that range too.
-        let is_checked_by_digest = wanted.has_digest
-            && (request.is_whole() || wanted.is_long_open_ended_with_digest(built_in_limits));
-        if !request.intent.has_sent_no_cache || is_checked_by_digest {
+        if !request.intent.has_sent_no_cache || request.task.content().is_some() {
             return None;
         }
         Some(Self {
@@ -64,12 +56,9 @@ impl NoCacheRequest {
     }
 
     /// Call this once the task's blob has been opened. Returns `None` if the cache has no blob of
-    /// the task, or the blob has already matched its digest.
+    /// the task.
     pub(super) fn start_upstream_comparison(self) -> Option<UpstreamComparison> {
         let blob = self.pulls.context.store.find(&self.request.task)?;
-        if is_verified(&blob) {
-            return None;
-        }
         let piece_count = blob.geometry().pieces();
         // A pull that was already running may have requested any piece before this request came.
         let preexisting_pieces = if self.was_pull_running {
@@ -89,11 +78,6 @@ impl NoCacheRequest {
             wrong_pieces: BTreeMap::new(),
         })
     }
-}
-
-/// Returns whether the blob has matched its digest. A task without a digest has no `content()`.
-fn is_verified(blob: &Blob) -> bool {
-    blob.task().content().is_some() && blob.status() == BlobStatus::Complete
 }
 
 /// The comparison of one client's range with the upstream's bytes.
@@ -158,7 +142,7 @@ impl UpstreamComparison {
         };
         let upstream_bytes = read_exactly(&mut body, cached.len()).await?;
         self.response = Some((body, end));
-        if upstream_bytes == cached || is_verified(&self.blob) {
+        if upstream_bytes == cached {
             return Ok(cached);
         }
         // The first difference is confirmed by a second request, since the upstream's first

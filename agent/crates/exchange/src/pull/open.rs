@@ -4,7 +4,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use darter_common::sizes::LIMIT_REACHED_LOG_TARGET;
-use darter_store::{Blob, TruncatedReadPosition};
+use darter_store::TruncatedReadPosition;
 use darter_tracker::TaskId;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
@@ -12,8 +12,6 @@ use tokio::time::Instant;
 use super::clients::PullClient;
 use super::download_stats::Download;
 use super::error::PullError;
-use super::excerpt::is_excerpt;
-use super::piece_ranges::has_range;
 use super::plan::RangeRead;
 use super::prefetch;
 use super::pull_reader::PullReader;
@@ -42,9 +40,9 @@ impl TruncationWatch {
     }
 }
 
-/// Opens a range of a blob, a part or an *excerpt*, which is a second task with a blob's bytes in
-/// small pieces. For a part or a segment, `enclosing_file_download` counts the bytes of all parts
-/// of its file or layer. A [`TruncationWatch`] is returned if the range is read from a pull.
+/// Opens a range of a blob or a part. For a part or a segment, `enclosing_file_download` counts the
+/// bytes of all parts of its file or layer. A [`TruncationWatch`] is returned if the range is read
+/// from a pull.
 pub(super) async fn find_or_pull(
     pulls: &Arc<Pulls>,
     request: BlobRequest,
@@ -65,10 +63,7 @@ pub(super) async fn find_or_pull(
     // The prefetcher counts the request as open for as long as this guard lives, and `into_stream`
     // keeps the guard until the stream ends. A read that the prefetcher ignores has no guard.
     let prefetch_guard = prefetch::record_request(pulls, &request);
-    if let Some(blob) = find_excerpt(pulls, &request) {
-        return Ok((PullReader::stored(&blob, range).into_stream(None), None));
-    }
-    // For a tail of the blob (`bytes=N-`) that is longer than `short_tail_bytes_max`, the whole
+    // For a tail of the blob (`bytes=N-`) that is longer than `short_range_bytes_max`, the whole
     // blob is pulled, because only the whole blob can be checked against its digest.
     let needed_range = if RangeRead::new(&request, range.clone())
         .is_long_open_ended_with_digest(pulls.built_in_limits())
@@ -132,23 +127,6 @@ pub(super) async fn find_or_pull(
     Err(PullError::unavailable(
         "the pull ended repeatedly before the client could join",
     ))
-}
-
-/// Returns the cache's copy of the requested task, if the task is an excerpt (see `excerpt`) and
-/// the copy has the range. An excerpt is rarely complete, and needs no pull for the pieces that it
-/// has.
-fn find_excerpt(pulls: &Pulls, request: &BlobRequest) -> Option<Arc<Blob>> {
-    if !is_excerpt(&request.task) {
-        return None;
-    }
-    let blob = pulls.context.store.find(&request.task)?;
-    has_range(
-        blob.geometry(),
-        &blob.stored_pieces(),
-        request.length,
-        &request.range,
-    )
-    .then_some(blob)
 }
 
 /// Opens a range of a blob without contacting an upstream.

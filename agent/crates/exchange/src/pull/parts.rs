@@ -4,8 +4,7 @@
 //!
 //! A file is large if it exceeds `BuiltInLimits::unsplit_file_bytes_max`. Any other file, and a
 //! layer of any length, is normally one task. Such a task is nevertheless split if the cache has no
-//! space for all of it, or if the cache's disk is too slow. If a read of such a task or of its
-//! excerpt fails, the read may also continue from parts that members have.
+//! space for all of it, or if the cache's disk is too slow.
 //!
 //! This module computes the parts' task IDs, and `reader` streams the parts. The module `segments`
 //! splits files of unknown length instead.

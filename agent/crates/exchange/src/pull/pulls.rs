@@ -19,7 +19,6 @@ use darter_upstream::Upstream;
 use futures_util::stream::BoxStream;
 
 use super::error::PullError;
-use super::excerpt::{self, is_excerpt};
 use super::history::PullHistory;
 use super::integrity::Integrity;
 use super::prefetch::state::Prefetcher;
@@ -93,7 +92,7 @@ pub struct Pulls {
 impl Pulls {
     /// Creates the state of a node that has no pull yet. Loads two records that an earlier agent
     /// may have saved in the cache's directory: the tasks that had wrong bytes, and the tasks that
-    /// were read in parts or through their excerpts.
+    /// were read in parts.
     #[must_use]
     pub fn new(context: PullContext) -> Arc<Self> {
         Arc::new(Self {
@@ -140,11 +139,7 @@ impl Pulls {
         {
             return Ok(geometry);
         }
-        let piece_size = if is_excerpt(task) {
-            excerpt::piece_size(length)
-        } else {
-            self.context.piece_size.piece_size(length)
-        };
+        let piece_size = self.context.piece_size.piece_size(length);
         Geometry::new(length, piece_size).map_err(PullError::declined)
     }
 

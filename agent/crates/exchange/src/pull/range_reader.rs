@@ -7,8 +7,7 @@
 //! whole response. Takeovers are for signed requests, such as those to S3.
 //!
 //! A large file is shared in *parts*, which are slices with tasks of their own. A range's *form*
-//! says which tasks it is read from: the whole blob, its parts, or its *excerpt*, a second task
-//! with the same bytes in small pieces.
+//! says which tasks it is read from: the whole blob or its parts.
 //!
 //! For a file in parts, three readers are nested. The `RangeReader` of the client's range reads
 //! from a `PartsReader`, which opens a further `RangeReader` for each part. The `PartsReader`
@@ -45,7 +44,7 @@ use super::{remainder, segments, uncached};
 
 /// Who receives the bytes of a [`RangeReader`].
 pub(super) enum Consumer {
-    /// A client. The reader may switch to another form for the rest of its range.
+    /// A client. The reader may switch to another form.
     Client(Box<PlannedRange>),
     /// A `PartsReader`, which needs one part of its file. The `Download` has the byte counts and
     /// the bandwidth limit that all parts of that file share.
@@ -63,8 +62,7 @@ pub(super) enum Consumer {
 pub(super) struct RangeReader {
     pulls: Arc<Pulls>,
     consumer: Consumer,
-    /// The task and the range that were opened last. After a change of form, the range covers only
-    /// the remaining bytes, in the new form.
+    /// The task and the range that are read.
     read: TaskRead,
     opened_at: Instant,
     /// The bytes of `read` that have been returned. This is the reader's position.
@@ -103,7 +101,7 @@ impl RangeReader {
     ) -> BoxFuture<'static, Result<BlobStream, PullError>> {
         let pulls = range.blob.pulls.clone();
         let requested_bytes = range.read.range.clone();
-        let read = TaskRead::from(range.request_for(requested_bytes));
+        let read = TaskRead::from(range.blob.request_for(requested_bytes));
         Self::open(pulls, read, Consumer::Client(Box::new(range)))
     }
 
@@ -346,14 +344,10 @@ impl RangeReader {
                         None
                     }
                 },
-                Continuation::OtherForm(failure) => {
-                    let rest = self.rest();
+                Continuation::OtherForm => {
                     if let Consumer::Client(range) = &mut self.consumer
-                        && range.change_form(failure, &rest).await
+                        && range.switch_to_parts().await
                     {
-                        self.read = range.request_for(rest).into();
-                        self.delivered_bytes = 0;
-                        self.upstream_comparison = None;
                         return Ok(Recovery::OtherForm);
                     }
                     None

@@ -1,48 +1,33 @@
 //! The entry points of reads. Each range of a request is planned, given to a [`RangeReader`], and
 //! then checked as its plan demands.
-//!
-//! The plan (see the module `plan`) chooses the range's form: the whole blob, its parts or its
-//! excerpt.
 
 use std::iter::once;
 use std::ops::Range;
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use darter_common::CONTENT_BYTES_MAX;
-use darter_swarm::times;
 use darter_tracker::TaskId;
 use darter_upstream::UpstreamRequest;
-use futures_util::future::BoxFuture;
 use futures_util::{FutureExt as _, StreamExt as _, TryFutureExt as _, TryStreamExt as _, stream};
-use tokio::time::timeout;
 
 use super::clients::PullClient;
 use super::error::PullError;
 use super::forms::{PlannedRange, RequestedBlob};
 use super::integrity::wrong_bytes;
-use super::plan::{Check, Form, Reread};
+use super::plan::{Check, Form};
 use super::pull_reader::PullReader;
 use super::pulls::Pulls;
 use super::range_reader::{Consumer, RangeReader};
-use super::request::{BlobRequest, BlobStream, ReadIntent};
+use super::request::{BlobRequest, BlobStream};
 use super::running::{self, Demand, PULLS_MAX};
 use super::task_read::TaskRead;
+use super::whole_download;
 use super::withhold::withhold_end;
-use super::{audit, excerpt};
 
 /// The most ranges of one request that are planned at a time. Planning a range of a large file may
 /// ask the members, for each of its parts, whether they have that part.
 const CONCURRENT_PLANS_MAX: usize = 32;
-
-/// The time limit for the background read in `OtherCopy::discard_if_wrong`, whose only purpose is
-/// to have an excerpt audited.
-const EXCERPT_READ_TIMEOUT: Duration = times::TIMEOUT;
-
-/// The `scanned_bytes` of a range that is not counted as part of a *scan*, which is a series of
-/// requests for consecutive ranges.
-const NOT_IN_SCAN: Option<u64> = None;
 
 /// Opens the ranges of a request, whose bytes then follow each other in one stream. Most failures
 /// appear only as an error in that stream, even if they happen before its first bytes.
@@ -50,27 +35,24 @@ const NOT_IN_SCAN: Option<u64> = None;
 /// # Errors
 /// See [`PullError`]. The client has received nothing yet, so the proxy can forward the request to
 /// the upstream instead.
-pub async fn open(pulls: Arc<Pulls>, mut request: BlobRequest) -> Result<BlobStream, PullError> {
+pub async fn open(pulls: Arc<Pulls>, request: BlobRequest) -> Result<BlobStream, PullError> {
     if request.length > CONTENT_BYTES_MAX {
         return Err(PullError::declined("it is too long"));
     }
-    let further_ranges = std::mem::take(&mut request.further_ranges);
-    let range = request.range.clone();
-    // The plan depends on how many bytes the scan has covered up to the start of this range.
-    let mut scanned_bytes = NOT_IN_SCAN;
-    if further_ranges.is_empty() && !request.is_whole() {
-        scanned_bytes = Some(
-            pulls
-                .reads
-                .record_range_and_measure_scan(request.task, &range),
-        );
-    }
     let blob = RequestedBlob::new(pulls, request);
-    if !further_ranges.is_empty() {
-        let ranges = once(range).chain(further_ranges).collect();
-        return open_several(blob, ranges).boxed().await;
+    let mut ranges = match plan_ranges(&blob).await {
+        Ok(ranges) => ranges,
+        Err(error) => {
+            if !blob.request.is_file {
+                whole_download::start_in_background(&blob);
+            }
+            return Err(error);
+        }
+    };
+    if ranges.len() > 1 {
+        return open_several(&blob, ranges).boxed().await;
     }
-    let range = PlannedRange::new(blob, range, scanned_bytes).await;
+    let range = ranges.remove(0);
     // The range may be the rest of a truncated blob, which the cache has stopped storing because
     // its disk was too slow. The client's first bytes then came from that discarded copy. If a
     // newly fetched copy matched the digest, that would say nothing about those bytes. So a client
@@ -82,7 +64,35 @@ pub async fn open(pulls: Arc<Pulls>, mut request: BlobRequest) -> Result<BlobStr
     {
         return Err(PullError::declined("the cache's disk was too slow"));
     }
-    open_checked(range).await
+    open_checked(range).boxed().await
+}
+
+/// Plans all ranges of a request. Fails if the upstream must serve any of them.
+async fn plan_ranges(blob: &RequestedBlob) -> Result<Vec<PlannedRange>, PullError> {
+    let RequestedBlob { pulls, request } = blob;
+    let first = request.range.clone();
+    if request.further_ranges.is_empty() {
+        let scanned_bytes = if request.is_whole() {
+            0
+        } else {
+            pulls
+                .reads
+                .record_range_and_measure_scan(request.task, &first)
+        };
+        let planned = PlannedRange::new(blob.clone(), first, scanned_bytes).await?;
+        return Ok(vec![planned]);
+    }
+    // The response has begun by the time that any range but the first is read. Those reads are
+    // therefore *committed*: the client can no longer be sent an error status.
+    let mut committed = blob.clone();
+    Arc::make_mut(&mut committed.request).is_response_committed = true;
+    let blobs = once(blob.clone()).chain(std::iter::repeat(committed));
+    let plans: Vec<_> = blobs
+        .zip(once(first).chain(request.further_ranges.clone()))
+        .map(|(blob, range)| PlannedRange::new(blob, range, 0))
+        .collect();
+    let plans = stream::iter(plans).buffered(CONCURRENT_PLANS_MAX);
+    plans.try_collect().boxed().await
 }
 
 impl Pulls {
@@ -115,55 +125,23 @@ impl Pulls {
     }
 }
 
-/// Opens several ranges. Where possible, the fetching of all of them begins at once, so that they
-/// share requests to their upstream.
+/// Opens several ranges. Where possible, the fetching of all of them begins at once.
 async fn open_several(
-    blob: RequestedBlob,
-    ranges: Vec<Range<u64>>,
+    blob: &RequestedBlob,
+    mut ranges: Vec<PlannedRange>,
 ) -> Result<BlobStream, PullError> {
-    // The response has begun by the time that any range but the first is read. Those reads are
-    // therefore *committed*: the client can no longer be sent an error status.
-    let mut committed = blob.clone();
-    Arc::make_mut(&mut committed.request).is_response_committed = true;
-    let blobs = once(blob.clone()).chain(std::iter::repeat(committed));
-    let plans: Vec<_> = blobs
-        .zip(ranges)
-        .map(|(blob, range)| PlannedRange::new(blob, range, NOT_IN_SCAN))
-        .collect();
-    let mut ranges: Vec<_> = stream::iter(plans)
-        .buffered(CONCURRENT_PLANS_MAX)
-        .collect()
-        .await;
-    let excerpt_fetch = fetch_ahead(&blob, Form::Excerpt, &ranges).await;
-    let blob_fetch = fetch_ahead(&blob, Form::Whole, &ranges).await;
+    let fetch = fetch_ahead(blob, &ranges).await;
     let first = open_checked(ranges.remove(0)).await?;
-    let further = async move {
-        // Opening the first range may have shown that the upstream ignores the `Range` header, and
-        // sends only the whole blob. The other ranges are then planned again, so that one download
-        // of the blob brings them all.
-        let mut replanned_fetch = None;
-        if blob.pulls.reads.upstream_ignores_ranges(blob.request.task) {
-            for range in &mut ranges {
-                let byte_range = range.read.range.clone();
-                *range = PlannedRange::new(range.blob.clone(), byte_range, NOT_IN_SCAN).await;
-            }
-            replanned_fetch = fetch_ahead(&blob, Form::Whole, &ranges).await;
-        }
-        stream::iter(ranges).flat_map(move |range| {
-            let _kept_until_the_end = (&excerpt_fetch, &blob_fetch, &replanned_fetch);
-            open_checked(range).try_flatten_stream()
-        })
-    };
-    Ok(first.chain(further.flatten_stream()).boxed())
+    let further = stream::iter(ranges).flat_map(move |range| {
+        let _kept_until_the_end = &fetch;
+        open_checked(range).try_flatten_stream()
+    });
+    Ok(first.chain(further).boxed())
 }
 
-/// Makes a pull fetch those `ranges` that are planned in `form` and are not cached, until the
-/// result is dropped. A failure is ignored here, because it shows when the range is opened.
-async fn fetch_ahead(
-    blob: &RequestedBlob,
-    form: Form,
-    ranges: &[PlannedRange],
-) -> Option<impl Send + use<>> {
+/// Makes a pull fetch the `ranges` of an unsplit blob, until the result is dropped. A failure is
+/// ignored here, because it shows when the range is opened.
+async fn fetch_ahead(blob: &RequestedBlob, ranges: &[PlannedRange]) -> Option<impl Send + use<>> {
     let RequestedBlob { pulls, request } = blob;
     // If the client has sent `no-cache`, the cached pieces of a range are fetched again when the
     // range is opened, to compare them with the upstream. Pieces that were fetched ahead would
@@ -173,11 +151,11 @@ async fn fetch_ahead(
     }
     let missing: Vec<_> = ranges
         .iter()
-        .filter(|range| range.form == form)
+        .filter(|range| range.form == Form::Whole)
         .map(|range| range.read.range.clone())
-        .filter(|range| !blob.is_cached(form, range))
+        .filter(|range| !blob.is_cached(Form::Whole, range))
         .collect();
-    let first_request = blob.request_for(form, missing.first()?.clone());
+    let first_request = blob.request_for(missing.first()?.clone());
     let demand = Demand {
         task: first_request.task,
         length: first_request.length,
@@ -195,130 +173,31 @@ async fn fetch_ahead(
     Some((idle_reader, handle.blob.keep_files_open().await))
 }
 
-/// Opens a range, and adds the check that its plan demands. The future is boxed because a check
-/// may open further ranges.
-fn open_checked(mut range: PlannedRange) -> BoxFuture<'static, Result<BlobStream, PullError>> {
-    Box::pin(async move {
-        let check = range.check;
-        let byte_range = range.read.range.clone();
-        let length = byte_range.end - byte_range.start;
-        let withheld_end_bytes = range.blob.built_in_limits().withheld_bytes;
-        if matches!(check, Check::WithholdResumedEnd(_)) && length <= withheld_end_bytes {
-            // The client gets no byte before the check, so any read of this range can still fail
-            // with an error status.
-            Arc::make_mut(&mut range.blob.request).is_withheld_entirely = true;
-        }
-        let blob = range.blob.clone();
-        let is_verified = range.read.has_digest && range.known.has_whole_blob;
-        let bytes = RangeReader::open_range(range).await?;
-        match check {
-            Check::None => Ok(bytes),
-            Check::CompareWithOtherCopy(form) => {
-                let other = OtherCopy {
-                    blob,
-                    form,
-                    range: byte_range,
-                    client_reads_verified_blob: is_verified,
-                };
-                Ok(other.compare_with(bytes))
-            }
-            Check::WithholdResumedEnd(reread) => {
-                // The client resumes a download, and must not complete it if its earlier bytes were
-                // wrong. The check runs after the range's last bytes. It adds no bytes, but its
-                // error ends the stream before the withheld end is released.
-                let check =
-                    stream::once(check_earlier_bytes(blob, reread)).map_ok(|()| Bytes::new());
-                Ok(withhold_end(
-                    bytes.chain(check).boxed(),
-                    Some(length),
-                    withheld_end_bytes,
-                ))
-            }
-        }
-    })
-}
-
-/// A second copy of a range that a client has requested with `no-cache`. The cluster has it in
-/// `form`, which is not the form that this client reads. Other clients may be served from this
-/// copy, so the copy must not have bytes that the upstream no longer sends.
-struct OtherCopy {
-    blob: RequestedBlob,
-    form: Form,
-    range: Range<u64>,
-    /// Whether the client's range is served from a complete copy of the blob that has matched its
-    /// digest.
-    client_reads_verified_blob: bool,
-}
-
-impl OtherCopy {
-    /// Returns the client's `bytes` unchanged. Their last chunk is held back until
-    /// `discard_if_wrong` has returned.
-    fn compare_with(self, bytes: BlobStream) -> BlobStream {
-        let length = self.range.end - self.range.start;
-        let state = (self, bytes, crc32fast::Hasher::new(), length);
-        let chunks = stream::try_unfold(state, async |(copy, mut bytes, mut checksum, length)| {
-            let Some(chunk) = bytes.try_next().await? else {
-                return Ok(None);
-            };
-            checksum.update(&chunk);
-            let remaining_bytes = length.saturating_sub(chunk.len() as u64);
-            if remaining_bytes == 0 {
-                copy.discard_if_wrong(checksum.clone().finalize())
-                    .boxed()
-                    .await;
-            }
-            Ok(Some((chunk, (copy, bytes, checksum, remaining_bytes))))
-        });
-        chunks.boxed()
+/// Opens a range, and withholds its end until the check of its plan has passed.
+async fn open_checked(mut range: PlannedRange) -> Result<BlobStream, PullError> {
+    let check = range.check;
+    if check == Check::None {
+        return RangeReader::open_range(range).await;
     }
-
-    /// Checks this copy, so that it is discarded if it is wrong. `expected_checksum` is the CRC-32
-    /// of the client's bytes. If the client reads a verified blob, the check runs in the background
-    /// and needs no checksum.
-    async fn discard_if_wrong(&self, expected_checksum: u32) {
-        if self.client_reads_verified_blob {
-            // This node has the right bytes, so the check needs no upstream. The client's range is
-            // served from the complete blob, so this copy is the one in the blob's excerpt. It is
-            // enough to read the range of the excerpt from peers: at the end of that pull, the
-            // module `audit` checks the excerpt against the digest.
-            let BlobRequest { task, length, .. } = *self.blob.request;
-            let pulls = self.blob.pulls.clone();
-            let range = self.range.clone();
-            let read = async move {
-                let bytes = pulls.open_from_peers(excerpt::excerpt_id_of(&task), length, range);
-                bytes.try_flatten_stream().count().await
-            };
-            self.blob
-                .pulls
-                .running
-                .spawn_awaited_on_stop(timeout(EXCERPT_READ_TIMEOUT, read));
-            return;
-        }
-        // The first pass reads the copy as it is. If its checksum differs, a second pass reads it
-        // with `no-cache`. Such a read compares the copy with the upstream, and has the members
-        // discard the copy if it is wrong.
-        for sends_no_cache in [false, true] {
-            let mut blob = self.blob.clone();
-            Arc::make_mut(&mut blob.request).intent.has_sent_no_cache = sends_no_cache;
-            let mut range = PlannedRange::new(blob, self.range.clone(), NOT_IN_SCAN)
-                .boxed()
-                .await;
-            range.form = self.form;
-            let mut bytes = RangeReader::open_range(range).try_flatten_stream();
-            let mut checksum = crc32fast::Hasher::new();
-            while let Some(Ok(chunk)) = bytes.next().await {
-                checksum.update(&chunk);
-            }
-            if checksum.finalize() == expected_checksum {
-                return;
-            }
-        }
+    let length = range.read.range.end - range.read.range.start;
+    let withheld_bytes = range.blob.built_in_limits().withheld_bytes;
+    if length <= withheld_bytes {
+        // The client gets no byte before the check, so any read of this range can still fail with
+        // an error status.
+        Arc::make_mut(&mut range.blob.request).is_withheld_entirely = true;
     }
+    let blob = range.blob.clone();
+    let bytes = RangeReader::open_range(range).await?;
+    // The check adds no bytes, but its error ends the stream before the end is released.
+    let check = stream::once(run_check(blob, check)).map_ok(|()| Bytes::new());
+    let bytes = bytes.chain(check).boxed();
+    Ok(withhold_end(bytes, Some(length), withheld_bytes))
 }
 
-/// Fails if a client that resumes a download may have wrong bytes from earlier responses. `reread`
-/// says when the agent must first read the whole blob to find that out.
-async fn check_earlier_bytes(blob: RequestedBlob, reread: Reread) -> Result<(), PullError> {
+async fn run_check(blob: RequestedBlob, check: Check) -> Result<(), PullError> {
+    if check == Check::WholeDownload {
+        whole_download::verify(&blob).await?;
+    }
     let RequestedBlob { pulls, request } = &blob;
     let BlobRequest {
         task,
@@ -326,30 +205,5 @@ async fn check_earlier_bytes(blob: RequestedBlob, reread: Reread) -> Result<(), 
         intent,
         ..
     } = **request;
-    let must_reread = match reread {
-        _ if pulls.find_complete(&task).is_some() => false,
-        Reread::Never => false,
-        // A member that holds the bytes before this range may have served them to the client.
-        Reread::IfMemberMayHaveServedEarlierBytes => blob.finds_holder_of_earlier_bytes().await,
-        Reread::Always => true,
-    };
-    if must_reread {
-        // Only a read of all bytes compares the cluster's copy with the digest.
-        let mut whole = blob.request_for(Form::Whole, 0..length);
-        // The client's headers, such as `no-cache`, do not apply to the agent's own read. This read
-        // is committed, so that it waits for a failing upstream. If it gave up, the client's
-        // request would be forwarded, and the client could complete its file unchecked.
-        whole.intent = ReadIntent::default();
-        whole.is_response_committed = true;
-        let whole = RequestedBlob::new(pulls.clone(), whole);
-        let planned = PlannedRange::new(whole, 0..length, NOT_IN_SCAN).await;
-        let mut bytes = open_checked(planned).await?;
-        while bytes.try_next().await?.is_some() {}
-    }
-    // The client may have its first bytes from the excerpt, so the excerpt's audit must end first.
-    // There is no audit if the blob has no digest, or this node has had no piece of its excerpt.
-    if let Some(audit) = audit::latest_or_start(pulls, task) {
-        audit.await;
-    }
     wrong_bytes::check_resumption(pulls, task, length, intent, &request.range).await
 }

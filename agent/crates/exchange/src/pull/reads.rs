@@ -15,11 +15,12 @@ use darter_common::quirks::Quirk;
 use darter_common::table::LruTable;
 use darter_swarm::times;
 use darter_tracker::{Bitmap, NodeId, TaskId};
-use futures_util::future::{BoxFuture, Shared};
+use futures_util::FutureExt as _;
+use futures_util::future::{BoxFuture, Shared, WeakShared};
 use tokio::sync::OnceCell;
 
 use super::download_stats::{Download, ReceivedBytes};
-use super::excerpt;
+use super::error::PullError;
 use super::request::ClientIdentity;
 use super::segments::upstream_reads::UpstreamReads;
 use super::split_tasks::SplitTasks;
@@ -31,8 +32,8 @@ const TASKS_MAX: usize = 512;
 /// The number of consecutive ranges after which a client is expected to keep reading in order.
 const SCAN_READS_MIN: u32 = 3;
 
-/// How long an upstream that has ignored a `Range` header is assumed to send only the whole blob.
-const IGNORES_RANGES_TTL: Duration = times::FORGET_AFTER;
+/// How long after a download of a whole blob a range starts no further one.
+const WHOLE_DOWNLOAD_INTERVAL: Duration = times::BACKOFF_MAX;
 
 /// How long reads reuse the result of a search, counted from the search's start.
 const SEARCH_TTL: Duration = times::STALE;
@@ -68,22 +69,13 @@ struct RecentReads {
     scan: Range<u64>,
     /// The number of ranges in `scan`.
     scan_reads: u32,
-    upstream_ignores_ranges_until: Option<Instant>,
     was_stream_only: bool,
-    /// The numbers of stored pieces when `last_audit` started.
-    stored_at_last_audit: StoredPieceCounts,
-    last_audit: Option<Audit>,
+    /// Runs for as long as a client waits for it.
+    whole_download: Option<WeakShared<WholeDownload>>,
+    whole_download_ended_at: Option<Instant>,
 }
 
-/// The numbers of stored pieces of a blob and of its excerpt.
-#[derive(Clone, Copy, Default, PartialEq, Eq)]
-pub(super) struct StoredPieceCounts {
-    pub(super) of_blob: u32,
-    pub(super) of_excerpt: u32,
-}
-
-/// A future that completes when an audit ends.
-pub(super) type Audit = Shared<BoxFuture<'static, ()>>;
+type WholeDownload = BoxFuture<'static, Result<(), PullError>>;
 
 /// One query by this node, which asks all members which pieces of a task they have. The reads of
 /// that task share the result.
@@ -92,8 +84,14 @@ pub(super) struct CachedSearch {
     /// The holders that gossip had announced when the search started. The number is how much of the
     /// task each one had, in quarters from 0 to 4.
     announced_holders: Vec<(NodeId, u8)>,
-    /// The pieces that at least one member has.
-    pub(super) pieces_of_any_member: OnceCell<Bitmap>,
+    pub(super) found: OnceCell<MembersPieces>,
+}
+
+/// What the other members have of a task.
+#[derive(Clone)]
+pub(super) struct MembersPieces {
+    pub(super) of_any: Bitmap,
+    pub(super) is_complete_on_one: bool,
 }
 
 struct LargeFile {
@@ -123,7 +121,7 @@ impl Reads {
         }
     }
 
-    /// Returns the tasks that this node has read in parts or through their excerpts.
+    /// Returns the tasks that this node has read in parts.
     pub(super) fn split_tasks(&self) -> &SplitTasks {
         &self.split_tasks
     }
@@ -157,20 +155,6 @@ impl Reads {
         })
     }
 
-    /// Returns whether the task's upstream has ignored a `Range` header within the last
-    /// `IGNORES_RANGES_TTL`.
-    pub(super) fn upstream_ignores_ranges(&self, task: TaskId) -> bool {
-        let until = self.with_recent(task, |reads| reads.upstream_ignores_ranges_until);
-        until.is_some_and(|until| clock::now() < until)
-    }
-
-    pub(super) fn record_upstream_ignores_ranges(&self, task: TaskId) {
-        let until = clock::now() + IGNORES_RANGES_TTL;
-        self.with_recent(task, |reads| {
-            reads.upstream_ignores_ranges_until = Some(until)
-        });
-    }
-
     /// Returns whether the task has been streamed to a reader without being stored, because the
     /// disk was too slow.
     pub(super) fn was_stream_only(&self, task: TaskId) -> bool {
@@ -181,42 +165,29 @@ impl Reads {
         self.with_recent(task, |reads| reads.was_stream_only = true);
     }
 
-    /// Returns a task's latest audit. First calls `start` for a new audit if a piece of the task's
-    /// excerpt is stored, and the counts in `stored` have changed since the last audit started.
-    pub(super) fn latest_audit_or_start(
+    /// Returns the running download of a whole blob, or else the one that `start` returns.
+    pub(super) fn shared_whole_download(
         &self,
         task: TaskId,
-        stored: StoredPieceCounts,
-        start: impl FnOnce() -> Audit,
-    ) -> Option<Audit> {
+        start: impl FnOnce() -> WholeDownload,
+    ) -> Shared<WholeDownload> {
         self.with_recent(task, |reads| {
-            if stored.of_excerpt > 0 && reads.stored_at_last_audit != stored {
-                reads.stored_at_last_audit = stored;
-                reads.last_audit = Some(start());
-            }
-            reads.last_audit.clone()
+            let running = reads.whole_download.as_ref().and_then(WeakShared::upgrade);
+            let running = running.filter(|download| download.peek().is_none());
+            let download = running.unwrap_or_else(|| start().shared());
+            reads.whole_download = download.downgrade();
+            download
         })
     }
 
-    /// Makes `latest_audit_or_start` start a new audit, even if the task is fetched again and
-    /// reaches the same numbers of stored pieces.
-    pub(super) fn require_new_audit(&self, task: TaskId) {
-        self.with_recent(task, |reads| {
-            reads.stored_at_last_audit = StoredPieceCounts::default()
-        });
+    pub(super) fn record_end_of_whole_download(&self, task: TaskId) {
+        let now = clock::now();
+        self.with_recent(task, |reads| reads.whole_download_ended_at = Some(now));
     }
 
-    /// Returns the blob that an excerpt belongs to, or `None` if that blob is not among the
-    /// `TASKS_MAX` tasks whose reads are remembered. If `task` is no excerpt, returns `task`
-    /// itself.
-    pub(super) fn resolve_excerpt_to_blob(&self, task: TaskId) -> Option<TaskId> {
-        if !excerpt::is_excerpt(&task) {
-            return Some(task);
-        }
-        // The ID of an excerpt is a hash, so its blob can only be found by trying each recent task.
-        let recent = self.recent.lock();
-        let mut blobs = recent.iter().map(|(blob, _)| *blob);
-        blobs.find(|blob| excerpt::excerpt_id_of(blob) == task)
+    pub(super) fn has_recent_whole_download(&self, task: TaskId) -> bool {
+        let ended_at = self.with_recent(task, |reads| reads.whole_download_ended_at);
+        ended_at.is_some_and(|ended_at| clock::since(ended_at) < WHOLE_DOWNLOAD_INTERVAL)
     }
 
     /// Returns the shared search for a task's pieces. A new search replaces it after
@@ -236,14 +207,10 @@ impl Reads {
         let cached_search = Arc::new(CachedSearch {
             started_at: clock::now(),
             announced_holders,
-            pieces_of_any_member: OnceCell::new(),
+            found: OnceCell::new(),
         });
         cached_searches.put(task, cached_search.clone());
         cached_search
-    }
-
-    pub(super) fn forget_search(&self, task: &TaskId) {
-        self.cached_searches.lock().pop(task);
     }
 
     /// Records that a client has started to read a file in parts.

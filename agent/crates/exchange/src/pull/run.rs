@@ -172,7 +172,7 @@ impl Run {
 
     /// Waits for the response headers. Once that has taken `times::SILENCE`, periodically tells the
     /// node's loop that the request is still waiting.
-    pub(super) async fn await_headers<T>(&self, response: impl Future<Output = T>) -> T {
+    async fn await_headers<T>(&self, response: impl Future<Output = T>) -> T {
         let events = &self.handle.events;
         let still_waiting = || PullEvent::RunAwaitsHeaders(self.id);
         events
@@ -202,7 +202,7 @@ impl Run {
     /// Waits until the bandwidth limit allows more bytes, and then for the body's `next` chunk.
     /// Reports progress to the node's loop if `times::PULSE` has passed since `reported_at`, which
     /// it then updates.
-    pub(super) async fn receive_chunk(
+    async fn receive_chunk(
         &self,
         next: impl Future<Output = Result<Option<Bytes>, UpstreamError>>,
         reported_at: &mut Instant,
@@ -239,7 +239,7 @@ impl Run {
     }
 
     /// Signs and stores pieces, and tells the node's loop.
-    pub(super) async fn store_and_tell_loop(
+    async fn store_and_tell_loop(
         &self,
         pieces: PieceRange,
         chunks: Vec<Bytes>,

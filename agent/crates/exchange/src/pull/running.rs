@@ -28,11 +28,9 @@ use super::arriving::ArrivingPieces;
 use super::clients::PullClient;
 use super::download_stats::Download;
 use super::error::PullError;
-use super::excerpt::is_excerpt;
 use super::live::{PieceLog, PullSnapshot};
 use super::piece_ranges::{WantedPieces, pieces_of};
 use super::pulls::Pulls;
-use super::range_limits::RangeCountLimits;
 use super::task::{PullEvent, PullId, PullInput, PullIo, PullQueue};
 
 /// The limit on a node's concurrent pulls, which take roughly 100 KiB each. Further requests bypass
@@ -52,7 +50,6 @@ pub struct RunningPulls {
     start_lock: tokio::sync::Mutex<()>,
     /// The number of pulls that have started, which gives each pull its serial number.
     started_count: AtomicU64,
-    range_count_limits: RangeCountLimits,
     /// The pulls and jobs that [`Self::stop`] waits for.
     jobs: TaskTracker,
     stopping: CancellationToken,
@@ -94,11 +91,6 @@ impl RunningPulls {
         self.get(task).is_some_and(|handle| {
             handle.has_background_fetch() || !lock(&handle.readers).is_empty()
         })
-    }
-
-    /// Returns the limits on the number of ranges that each upstream accepts in one request.
-    pub(super) fn range_count_limits(&self) -> &RangeCountLimits {
-        &self.range_count_limits
     }
 
     /// Records that a piece was uploaded to `peer`, so that snapshots show it among that peer's
@@ -319,12 +311,11 @@ fn bytes_that_must_fit(pulls: &Pulls, demand: &Demand<'_>, geometry: Geometry) -
             }
         }
     }
-    // A blob that is longer than two parts and cannot fit into the cache should be read in parts,
-    // even if this client wants little of the blob. The caller switches to parts when the bytes do
-    // not fit, so the whole length must fit here.
-    if missing_bytes > 0
-        && pulls.built_in_limits().is_longer_than_two_parts(*length)
-        && !is_excerpt(task)
+    // A blob that is longer than two parts and cannot fit into the cache should be read in parts.
+    // The caller switches to parts when the bytes do not fit, so the whole length must fit here.
+    let built_in_limits = pulls.built_in_limits();
+    if missing_bytes > built_in_limits.short_range_bytes_max
+        && built_in_limits.is_longer_than_two_parts(*length)
     {
         *length
     } else {

@@ -1,15 +1,12 @@
-//! The list of *split tasks*: those that this node has read in parts, or in short ranges through
-//! their excerpt. The list is saved in the cache's directory.
+//! The list of *split tasks*, which this node has read in parts. It is saved in the cache's
+//! directory.
 //!
-//! Their bytes are stored under other task IDs: those of the parts, or of the task's excerpt. A
-//! *part* is a slice of a large file, and an *excerpt* is a second task with a blob's bytes in
-//! small pieces. The IDs of both are hashes and do not reveal the original task, so the module
-//! `by_digest` needs this list to find the bytes of a digest.
+//! The IDs of parts are hashes and do not reveal the original task, so the module `by_digest` needs
+//! this list to find the bytes of a digest.
 
 use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
-use std::sync::atomic::{AtomicBool, Ordering};
 
 use darter_common::lock::lock;
 use darter_common::sizes::BuiltInLimits;
@@ -24,7 +21,7 @@ const FILE: SavedFile = SavedFile {
 
 /// The limit on the listed tasks. To make room, the oldest small task is forgotten, so that many
 /// small tasks do not displace a large one. A task is *small* if it is at most two parts long. If
-/// no task is small, the oldest of all is forgotten. The parts and the excerpt of a forgotten task
+/// no task is small, the oldest of all is forgotten. The parts of a forgotten task
 /// can no longer be found by its digest.
 const SPLIT_TASKS_MAX: usize = 4096;
 
@@ -33,9 +30,6 @@ const SPLIT_TASKS_MAX: usize = 4096;
 pub(super) struct SplitTasks {
     /// Each task with its length in bytes.
     tasks: Mutex<VecDeque<(TaskId, u64)>>,
-    /// Whether the module `by_digest` has scheduled a delayed call of `save`. The delay lets one
-    /// write cover many new tasks.
-    is_save_scheduled: AtomicBool,
     /// The directory of `FILE`. It is locked during a save, so that saves do not overlap.
     directory: Mutex<PathBuf>,
 }
@@ -50,7 +44,6 @@ impl SplitTasks {
             |_version, body: &[u8]| str::from_utf8(body).ok()?.lines().map(parse_line).collect();
         Self {
             tasks: Mutex::new(FILE.read(directory, parse).unwrap_or_default()),
-            is_save_scheduled: AtomicBool::new(false),
             directory: Mutex::new(directory.to_owned()),
         }
     }
@@ -74,17 +67,6 @@ impl SplitTasks {
         }
         tasks.push_back((task, length));
         true
-    }
-
-    /// Records that a delayed save will follow. Returns `false` if one is already waiting.
-    pub(super) fn try_begin_save_delay(&self) -> bool {
-        !self.is_save_scheduled.swap(true, Ordering::SeqCst)
-    }
-
-    /// Records that the delayed save is starting, so that a task that is added later needs a new
-    /// save.
-    pub(super) fn end_save_delay(&self) {
-        self.is_save_scheduled.store(false, Ordering::SeqCst);
     }
 
     /// Writes the file. Blocking.

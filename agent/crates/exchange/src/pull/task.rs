@@ -50,7 +50,6 @@ use self::state::{OpenRun, PullReaders, PullStatus};
 use super::clients::{self, PullClient, PullClients};
 use super::download_stats::{DownloadStats, UpstreamReason};
 use super::error::PullError;
-use super::excerpt::is_excerpt;
 use super::pulls::{PullContext, Pulls};
 use super::running::{PullEntry, PullHandle};
 use crate::gossip::view::AgentView;
@@ -132,8 +131,7 @@ impl PullIo {
                 [&entry.handle.pieces_needed_for(ranges)],
             ),
             avoids_peers,
-            // An excerpt's readers want many short ranges, so one lease covers many runs.
-            is_scattered: is_excerpt(blob.task()),
+            is_scattered: false,
             parent_file_length: client
                 .and_then(|client| client.request.part)
                 .map(|part| part.file_length),

@@ -10,6 +10,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use darter_common::headers::list_elements;
 use darter_store::verify::BlobHasher;
 use darter_upstream::{
@@ -71,8 +72,9 @@ pub(super) async fn item(
     // usually gets a 401 with a challenge. The client needs no body with that 401, so a HEAD that
     // gets one is not repeated as a GET.
     let begins_pull = item.is_manifest && !request.has_authorization();
-    let conclusive_head_status = begins_pull.then_some(StatusCode::UNAUTHORIZED);
-    let followed = match send_check(upstream, request, by_get, conclusive_head_status).await {
+    let is_conclusive =
+        |head: &FollowedResponse| begins_pull && head.response.status() == StatusCode::UNAUTHORIZED;
+    let followed = match send_check(upstream, request, by_get, is_conclusive).await {
         Ok(followed) => followed,
         Err(error) => return result_of_error(error),
     };
@@ -131,15 +133,16 @@ pub(crate) async fn file(
     request: &UpstreamRequest,
     by_get: bool,
 ) -> AccessResult {
-    // If a HEAD with credentials gets a 401, it is not repeated as a GET, because a second failed
-    // attempt could lock the account. Any query counts as credentials, since it may hold a token or
-    // a signature.
-    let has_credentials = request.has_credentials() || request.url.query().is_some();
-    let conclusive_head_status = has_credentials.then_some(StatusCode::UNAUTHORIZED);
-    let followed = match send_check(upstream, request, by_get, conclusive_head_status).await {
+    // The requested server's refusal of a HEAD is left to the caller, because a GET could use up a
+    // link that works only once.
+    let is_conclusive = |head: &FollowedResponse| head.by_requested_server;
+    let followed = match send_check(upstream, request, by_get, is_conclusive).await {
         Ok(followed) => followed,
         Err(error) => return result_of_error(error),
     };
+    if !by_get && followed.response.status() == StatusCode::NOT_IMPLEMENTED {
+        return AccessResult::Refused(followed.response.map(|_| Bytes::new()));
+    }
     if !followed.response.status().is_success() {
         return result_of_failed_response(followed).await;
     }
@@ -177,7 +180,7 @@ pub(crate) async fn file(
 }
 
 /// With `by_get`, sends a GET of the first byte. Otherwise sends a HEAD, and follows it with that
-/// GET if the HEAD is not enough. A HEAD that gets `conclusive_head_status` is enough.
+/// GET if the HEAD is not enough. A refusal of the HEAD is enough if `is_conclusive` says so.
 ///
 /// A HEAD is not always enough:
 /// - Some registries do not support it, or redirect it to a URL that is signed for GET.
@@ -187,7 +190,7 @@ async fn send_check(
     upstream: &Upstream,
     request: &UpstreamRequest,
     by_get: bool,
-    conclusive_head_status: Option<StatusCode>,
+    is_conclusive: impl Fn(&FollowedResponse) -> bool,
 ) -> Result<FollowedResponse, UpstreamError> {
     if by_get {
         return upstream.get_range(request, &(0..1)).await;
@@ -202,10 +205,8 @@ async fn send_check(
     let hides_length = status.is_success()
         && followed.blob_length().is_none()
         && list_elements(followed.response.headers(), &ACCEPT_RANGES).any(|unit| unit == "bytes");
-    if (status.is_client_error() && !is_rate_limited && conclusive_head_status != Some(status))
-        || status == StatusCode::NOT_IMPLEMENTED
-        || hides_length
-    {
+    let is_refused = status.is_client_error() || status == StatusCode::NOT_IMPLEMENTED;
+    if is_refused && !is_rate_limited && !is_conclusive(&followed) || hides_length {
         return upstream.get_range(request, &(0..1)).await;
     }
     Ok(followed)

@@ -3,12 +3,9 @@
 //! name (see `file::name`), because a link such as `latest` can move to another file that has the
 //! same validator (`ETag` or `Last-Modified`).
 //!
-//! The signature of a signed URL changes with each request, so the signature's query parameters are
-//! left out of a destination. They are recognised by their names, which can go wrong in two ways.
-//! If a parameter that selects the file is left out, two different files may get the same
-//! destination. They then share a task, but only if their validators are equal too. If a
-//! signature's parameter is left in, each request gets a task of its own, until the operator names
-//! that parameter in the `filter` of a rule in the configuration.
+//! The signature of a signed URL changes with each request, so the parameters of known stores are
+//! left out of a destination. With any other signature, each request gets a task of its own, until
+//! the operator names those parameters in the `filter` of a rule.
 
 use http::{HeaderMap, HeaderName, HeaderValue, Uri};
 
@@ -17,29 +14,6 @@ use crate::signed::is_signature_parameter;
 /// The header in which the result of an access check (`AccessResult`) carries the destinations. It
 /// never leaves the agent.
 const DESTINATION_HEADER: HeaderName = HeaderName::from_static("darter-destination");
-
-/// A parameter whose name contains one of these counts as part of a signature.
-const SIGNATURE_WORDS: [&str; 13] = [
-    "auth",
-    "credential",
-    "expir",
-    "hmac",
-    "jwt",
-    "nonce",
-    "policy",
-    "requestid",
-    "signature",
-    "time",
-    "token",
-    "trace",
-    "verify",
-];
-
-/// A parameter with exactly one of these names counts as part of a signature. Here and for
-/// `SIGNATURE_WORDS`, names are compared in lower case, and without `-` and `_`.
-const SIGNATURE_NAMES: [&str; 12] = [
-    "e", "exp", "hdnts", "keyname", "md5", "se", "sig", "sign", "st", "t", "ts", "wssecret",
-];
 
 /// Writes the destinations into the headers of an `AccessResult`, unless the redirects have changed
 /// no more than the scheme or a signature.
@@ -78,11 +52,7 @@ fn without_scheme_and_signature(url: &Uri) -> String {
     let all_names = pairs.clone().map(parameter_name);
     let is_retained = |pair: &&str| {
         let name = parameter_name(pair);
-        // `is_signature_parameter` knows the exact parameters of the signing schemes of S3, Google
-        // Cloud Storage, CloudFront and Azure.
-        !pair.is_empty()
-            && !looks_like_signature(name)
-            && !is_signature_parameter(all_names.clone(), name)
+        !pair.is_empty() && !is_signature_parameter(all_names.clone(), name)
     };
     let query = Vec::from_iter(pairs.filter(is_retained)).join("&");
     let host = url.authority().map_or("", |authority| authority.as_str());
@@ -92,12 +62,6 @@ fn without_scheme_and_signature(url: &Uri) -> String {
 
 fn parameter_name(pair: &str) -> &str {
     pair.split('=').next().unwrap_or_default()
-}
-
-fn looks_like_signature(name: &str) -> bool {
-    let name = name.to_ascii_lowercase().replace(['-', '_'], "");
-    SIGNATURE_NAMES.contains(&name.as_str())
-        || SIGNATURE_WORDS.iter().any(|word| name.contains(word))
 }
 
 #[cfg(test)]
@@ -116,9 +80,7 @@ mod tests {
             ),
             ("?sp=r&sv=1&sr=b&se=2&sig=3&jwt=4&rsct=a", "?rsct=a"),
             ("?Expires=1&Signature=2&Key-Pair-Id=3", ""),
-            ("?md5=1&expires=2", ""),
-            ("?file=a&__token__=exp=1~hmac=2", "?file=a"),
-            ("?auth_key=1&design=2", "?design=2"),
+            ("?tokenizer=a&token=1", "?tokenizer=a&token=1"),
         ] {
             let url = format!("https://cdn.example/file{query}").parse().unwrap();
             assert_eq!(
@@ -132,11 +94,15 @@ mod tests {
     fn only_a_redirect_to_another_file_has_destinations() {
         let requested = "http://a.example/latest".parse().unwrap();
         for (last_on_server, final_url, expected) in [
-            ("a.example/latest", "a.example/latest?sig=1", &[][..]),
+            (
+                "a.example/latest",
+                "a.example/latest?Expires=1&Signature=2",
+                &[][..],
+            ),
             ("a.example/1", "a.example/1", &["a.example/1"; 2]),
             (
                 "a.example/1",
-                "b.example/?token=x",
+                "b.example/?Expires=1&Signature=2",
                 &["a.example/1", "b.example/"],
             ),
         ] {

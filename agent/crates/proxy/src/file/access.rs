@@ -1,9 +1,9 @@
 //! Checks that a client may read a file. A HEAD describes the file, but only a GET proves access.
 //!
-//! The upstream must have sent some bytes for the client's URL and credentials within the last
-//! [`GRANT_TTL`], to any member. A fetch of pieces counts, so nodes that download the file together
-//! need no further request, and a URL that works only once can be shared. A 304 for the file's
-//! `ETag` counts too.
+//! The comparison of a cached file's ends is such a GET. Without one, the upstream must have sent
+//! some bytes for the client's URL and credentials within the last [`GRANT_TTL`], to any member. A
+//! fetch of pieces counts, so nodes that download the file together need no further request. A 304
+//! for the file's `ETag` counts too.
 //!
 //! A member that has got such a response records the time of that response in a *note*. A note is a
 //! short value that a home keeps in memory, and that any member can read. This note's key is a hash
@@ -22,22 +22,21 @@ use tracing::Instrument as _;
 use super::name;
 use crate::adapter::{Content, Services};
 use crate::authorize::{AccessResult, GRANT_TTL, check_file};
+use crate::signed::is_signed_for_one_method;
 
 /// How long the agent waits for a note before it asks the upstream too. This also limits how long a
 /// client waits while a note is written. A live home responds within milliseconds.
 const NOTE_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// Asks the upstream to describe the file, with a HEAD where that is enough.
+/// Asks the upstream to describe the file, with a HEAD where that is enough. A request that is
+/// likely to be refused is checked with a GET, because the refusal of a HEAD has no body for the
+/// client.
 ///
-/// With `by_get`, the check is a GET of the first byte. That is needed if the task's ID does not
-/// depend on the client's credentials. The client then shares the task with clients that have other
-/// credentials, whose fetches say nothing about this client's access. A request that is likely to
-/// be refused is checked with a GET too, because the refusal of a HEAD has no body for the client.
+/// Returns `None` if only the HEAD was refused, so that a GET must decide.
 pub(super) async fn describe(
     services: &Services,
     request: &UpstreamRequest,
-    by_get: bool,
-) -> AccessResult {
+) -> Option<AccessResult> {
     // This table has two kinds of keys. `account`, a hash of the host and the credentials, maps to
     // `true` once the host has accepted those credentials. A request's `url_and_credentials_hash`
     // maps to `false` if the first `check_file` below got a 401 or 403 the last time that it ran.
@@ -53,35 +52,37 @@ pub(super) async fn describe(
         has_password && request.url.query().is_none() && hints.get(&account).is_none();
     let may_be_refused =
         is_new_password || hints.get(&request.url_and_credentials_hash()) == Some(false);
-    let access_result = check_file(&services.upstream, request, by_get || may_be_refused).await;
+    let by_get = may_be_refused || request.url.query().is_some_and(is_signed_for_one_method);
+    let access_result = check_file(&services.upstream, request, by_get).await;
     hints.lock().pop(&request.url_and_credentials_hash());
     match &access_result {
-        AccessResult::Granted { headers, .. } | AccessResult::UnknownLength { headers } => {
+        AccessResult::Granted { .. } | AccessResult::UnknownLength { .. } => {
             hints.insert(account, true);
-            // A response with `Cache-Control: public` makes clients with different credentials
-            // share one task, so each of them needs a GET of its own.
-            let needs_get = by_get || name::is_shared_as_public(request, headers);
-            // The first check began with a HEAD, but its response has shown that a GET is needed.
-            if needs_get && !by_get && !may_be_refused {
-                return check_file(&services.upstream, request, needs_get).await;
-            }
             // A new password was checked with a GET for one byte, whose response lacks the
             // checksums of the whole file. The response to a HEAD has them.
             let is_second_check_by_get = false;
             if is_new_password
-                && !needs_get
                 && let head_result @ AccessResult::Granted { .. } =
                     check_file(&services.upstream, request, is_second_check_by_get).await
             {
-                return head_result;
+                return Some(head_result);
             }
         }
-        AccessResult::Refused(response) if matches!(response.status().as_u16(), 401 | 403) => {
-            hints.insert(request.url_and_credentials_hash(), false);
+        AccessResult::Refused(response) => {
+            let status = response.status();
+            if status == StatusCode::UNAUTHORIZED || by_get && status == StatusCode::FORBIDDEN {
+                hints.insert(request.url_and_credentials_hash(), false);
+            }
+            // A second failed attempt could lock the account. Any query may hold a token.
+            let has_credentials = request.has_credentials() || request.url.query().is_some();
+            let is_final = by_get || has_credentials && status == StatusCode::UNAUTHORIZED;
+            if !is_final {
+                return None;
+            }
         }
         _ => {}
     }
-    access_result
+    Some(access_result)
 }
 
 /// Returns whether the client may read `file`. `started_at` is when the agent began to open the

@@ -9,7 +9,6 @@
 //! task with clients that have chosen otherwise. So a request with either hint has no earlier name.
 //! A filter from the operator's rules is trusted.
 
-use darter_common::cache_control::CacheControl;
 use darter_tracker::TaskId;
 use darter_upstream::{UpstreamRequest, strip_credentials};
 use http::HeaderMap;
@@ -50,9 +49,7 @@ pub(super) fn task_in_earlier_release(
     // `headers_to_hash_or_seal` returns the request's headers, plus its delegation and its client
     // certificate in the shape of headers.
     name.add_varying_headers(&request.headers_to_hash_or_seal(), response_headers)?;
-    if let Some(credential_hash) = credential_hash(&request.headers_to_hash_or_seal())
-        && !CacheControl::from_headers(response_headers).is_public
-    {
+    if let Some(credential_hash) = credential_hash(&request.headers_to_hash_or_seal()) {
         name.add_field(credential_hash.as_bytes());
     }
     Some(name.task())

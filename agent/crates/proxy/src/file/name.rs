@@ -73,20 +73,14 @@ pub(crate) fn for_version(
     let mut hashed_request = request.clone();
     // Load balancers give each client a cookie of its own, but a package with a digest is the same
     // whatever the cookie. So the cookie's value is left out of the credentials' hash. Each such
-    // client proves its access with a GET (see `omits_credentials`).
+    // client proves its access with a GET (see `access`).
     if is_package_with_digest && hashed_request.headers.contains_key(COOKIE) {
         hashed_request
             .headers
             .insert(COOKIE, HeaderValue::from_static("any"));
     }
     if hashed_request.has_credentials() {
-        // All clients with credentials share one task for a `public` response. Hashing the word
-        // `public` sets that task apart from the task of the same request without credentials.
-        if cache_control.is_public {
-            name.add_field(b"public");
-        } else {
-            name.add_field(hashed_request.credential_hash().as_bytes());
-        }
+        name.add_field(hashed_request.credential_hash().as_bytes());
     }
     // A client's own filter may hide a parameter that selects the file, so only clients with the
     // same filter share a task. An operator's filter is trusted.
@@ -122,21 +116,15 @@ pub(super) fn after_redirects(task: TaskId, destinations: &[String]) -> TaskId {
     name.task()
 }
 
-/// Returns whether the task name possibly lacks some of the client's credentials: a cookie, or
-/// query parameters of its URL. Such a client shares the task with clients that have other
-/// credentials, so the upstream must confirm its access in response to a GET. A successful HEAD
-/// does not prove that the client may read the file's bytes.
-pub(super) fn omits_credentials(request: &UpstreamRequest, hints: &FileHints) -> bool {
-    let url = request.url.to_string();
-    let strips_signature = true;
-    request.headers.contains_key(COOKIE) && hints.digest.is_some()
-        || strip_parameters(&url, &hints.filter, strips_signature) != url
-}
-
-/// Returns whether the task name leaves out the client's credentials because the response is
-/// `public`.
-pub(super) fn is_shared_as_public(request: &UpstreamRequest, response: &HeaderMap) -> bool {
-    request.has_credentials() && CacheControl::from_headers(response).is_public
+/// Returns the task for a file whose first and last bytes differ from those cached under `task`.
+pub(super) fn with_ends<'a>(task: TaskId, ends: impl Iterator<Item = &'a Vec<u8>>) -> TaskId {
+    let hasher = blake3::Hasher::new_derive_key("darter: a file with these ends");
+    let mut name = NameHasher { hasher };
+    name.add_field(task.to_string().as_bytes());
+    for end in ends {
+        name.add_field(end);
+    }
+    name.task()
 }
 
 /// Returns a name that depends only on the request's URL and credentials, and so is the same for
@@ -434,9 +422,8 @@ mod tests {
                 &[("cache-control", "Public, max-age=60")],
             )
         };
-        assert_eq!(public("Bearer a"), public("Bearer b"));
+        assert_ne!(public("Bearer a"), public("Bearer b"));
         let others = [
-            public("Bearer a"),
             task_with_operator_filter("http://models.example/weights?v=2", &[], &[]),
             task_with_operator_filter("https://models.example/weights?v=3", &[], &[]),
             task_with_operator_filter("https://models.example/weights", &[], &[]),
@@ -458,7 +445,7 @@ mod tests {
             .collect();
         names.sort_unstable();
         names.dedup();
-        assert_eq!(names.len(), 11, "all tasks must differ");
+        assert_eq!(names.len(), 10, "all tasks must differ");
     }
 
     #[test]

@@ -18,6 +18,7 @@ use http::{HeaderMap, Response, StatusCode};
 use serde::Deserialize;
 
 use super::file_url::{self, COMMIT_HEADER};
+use super::git_hash::GitHash;
 use super::metadata::{ENTRY_NOT_FOUND_CODE, ERROR_CODE_HEADER, HubFile};
 use super::refs::{HubRefs, described_commit};
 use super::resource::{HubItem, HubResource};
@@ -211,8 +212,9 @@ impl HubFacts {
         let repository = self.repository.clone();
         let file = file.clone();
         documents::save_while_streaming(services, &repository, response, move |saved| {
-            if let Some((mut saved, _body)) =
-                saved.ok().filter(|(saved, _)| saved.length == file.length)
+            if let Ok((mut saved, body)) = saved
+                && saved.length == file.length
+                && GitHash::of(&file).is_none_or(|hash| hash.matches(body))
             {
                 // These headers are not needed, because a stale response takes its headers from the
                 // file's description.

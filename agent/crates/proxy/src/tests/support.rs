@@ -419,6 +419,10 @@ impl BlobProvider for TestBlobs {
 
     async fn report_wrong_bytes(self: Arc<Self>, _: TaskId, _: CorruptionEvidence) {}
 
+    async fn read_if_cached(self: Arc<Self>, _: BlobRequest) -> Result<Option<Vec<u8>>, PullError> {
+        Ok(None)
+    }
+
     fn choose_task_id(&self, task: TaskId, _: TaskId) -> TaskId {
         task
     }

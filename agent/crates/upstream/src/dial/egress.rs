@@ -59,6 +59,16 @@ impl Egress {
             .await
     }
 
+    /// Opens the connection for a client's blind tunnel, which usually carries TLS.
+    pub async fn connect_tunnel(&self, host: &str, port: u16) -> Result<UpstreamStream, DialError> {
+        let is_raw = true;
+        if self.proxies.select(is_raw, host, port).is_some() {
+            return self.connect_without_server_tls(host, port, is_raw).await;
+        }
+        let stream = self.dialer.dial_for_tunnel(host, port).await?;
+        Ok(UpstreamStream::Plain(stream))
+    }
+
     /// Opens a connection to `host`, and starts no TLS with that host. Without `is_raw`, the
     /// connection is for plain HTTP requests, and `http_proxy` applies. With `is_raw`, it may carry
     /// any bytes. Those are usually TLS, so `https_proxy` applies, and a connection through that

@@ -130,6 +130,18 @@ fn is_unknown_name(error: &DialError) -> bool {
         .any(|description| text.ends_with(description))
 }
 
+/// Returns whether the hosts file has a canonical `host` as a machine's name, and not as a general
+/// name for loopback.
+pub(super) async fn is_machine_in_hosts_file(host: &str) -> bool {
+    let hosts = tokio::task::spawn_blocking(|| fs::read_to_string(HOSTS_FILE)).await;
+    matches!(hosts, Ok(Ok(hosts)) if names_machine(&hosts, host))
+}
+
+fn names_machine(hosts: &str, host: &str) -> bool {
+    let is_general = host.contains("localhost") || host.contains("loopback");
+    !is_general && names_in_hosts_file(hosts).contains(host)
+}
+
 /// Returns all names in a hosts file, including aliases, normalised by `canonical_host`.
 fn names_in_hosts_file(hosts: &str) -> BTreeSet<String> {
     let entries = hosts.lines().filter_map(|line| line.split('#').next());

@@ -28,6 +28,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::members::{self, MemberResponse};
 use crate::pull::error::PullError;
+use crate::pull::parts::whole_or_part_tasks;
 use crate::pull::plan::Resumption;
 use crate::pull::pulls::Pulls;
 use crate::pull::request::ReadIntent;
@@ -63,6 +64,8 @@ pub struct CorruptionEvidence {
     pub(in crate::pull) resume_offset_max: Option<u64>,
     /// The copies that all members must discard.
     pub(in crate::pull) copies: Vec<WrongCopy>,
+    /// The length of the file, if this node's copy of it is wrong. Its tasks join `copies`.
+    pub(in crate::pull) wrong_file_length: Option<u64>,
     /// Whether a running pull will discard this node's copy itself. If so, `report_wrong_bytes`
     /// leaves that copy alone, and the pull keeps its lease while the other members are told to
     /// discard their copies. The lease keeps those members from fetching the leased pieces in the
@@ -77,6 +80,15 @@ impl CorruptionEvidence {
     pub fn wrong_bytes_sent_up_to(resume_offset_max: u64) -> Self {
         Self {
             resume_offset_max: Some(resume_offset_max),
+            ..Self::default()
+        }
+    }
+
+    /// Creates the evidence that this node's copy of a file is wrong, and that no client has it.
+    #[must_use]
+    pub fn cached_file_is_wrong(length: u64) -> Self {
+        Self {
+            wrong_file_length: Some(length),
             ..Self::default()
         }
     }
@@ -134,9 +146,16 @@ pub(in crate::pull) fn resume_offset_max(
 pub async fn report_wrong_bytes(pulls: &Pulls, task: TaskId, evidence: CorruptionEvidence) {
     let CorruptionEvidence {
         resume_offset_max,
-        copies,
+        mut copies,
+        wrong_file_length,
         pull_will_discard_own_copy,
     } = evidence;
+    let tasks = wrong_file_length
+        .into_iter()
+        .flat_map(|length| whole_or_part_tasks(task, length, pulls.built_in_limits()));
+    for blob in tasks.filter_map(|(task, _)| pulls.context.store.find(&task)) {
+        copies.extend(spawn_blocking(move || WrongCopy::of_blob(&blob)).await);
+    }
     let to_discard_here = if pull_will_discard_own_copy {
         &[][..]
     } else {
@@ -202,7 +221,7 @@ pub async fn check_resumption(
     };
     // Only a range that reaches the end of the file may resume a download. It is `OpenEnded` if the
     // client has named no last byte. Otherwise it is `Closed` if it is longer than
-    // `short_tail_bytes_max`, or if the client is known to resume that way. The rest are
+    // `short_range_bytes_max`, or if the client is known to resume that way. The rest are
     // `ShortFinal`.
     let is_refused = match Resumption::classify(intent, range, length, pulls.built_in_limits()) {
         Some(Resumption::OpenEnded) => homes_refuse(Some(range.start)).await,

@@ -27,7 +27,6 @@ use crate::pull::error::PullError;
 use crate::pull::file_digest::{CachedPart, FileDigestVerifier};
 use crate::pull::integrity::distrust;
 use crate::pull::open::TruncationWatch;
-use crate::pull::plan::Form;
 use crate::pull::pulls::Pulls;
 use crate::pull::range_reader::{Consumer, RangeReader};
 use crate::pull::reads::PartInUse;
@@ -111,7 +110,7 @@ impl PartsReader {
         // The response has begun, so the client can no longer be sent an error status.
         request.is_response_committed = true;
         // This lets an operator find and remove the parts by the file's digest.
-        by_digest::record_parts_or_excerpt(&pulls, request.task, request.length, Form::Parts);
+        by_digest::record_parts(&pulls, request.task, request.length);
         let file = FileInParts::new(pulls, request);
         file.download
             .stats

@@ -4,7 +4,7 @@
 //! that it has tried. After a failure, the steps come in this order:
 //!
 //! 1. The same task from another supplier: the successor after a hot restart, or the upstream.
-//! 2. Another form of the blob, from the cache or from the members.
+//! 2. The blob's parts, if the cache has no room for the whole blob.
 //! 3. The rest of the whole response from the upstream (a *takeover*), if the request allows that.
 //!
 //! Steps 1 and 3 differ for a response that spans several tasks, such as the parts of a file. Step
@@ -19,7 +19,7 @@ use std::time::Duration;
 
 use darter_swarm::times;
 
-use super::{Failure, Form};
+use super::Form;
 use crate::pull::error::PullError;
 
 /// How long a read waits for the successor before it tries the upstream. huggingface_hub 2.9.0
@@ -71,10 +71,6 @@ pub(in crate::pull) enum Cause {
     /// The blob is poisoned, or the client may have wrong bytes from an earlier response that it is
     /// resuming.
     WrongBytes,
-    /// The upstream ignores the header `Range`.
-    UpstreamIgnoresRanges,
-    /// Neither the upstream nor a peer delivers.
-    Unavailable,
     Other,
 }
 
@@ -85,10 +81,11 @@ impl From<&PullError> for Cause {
             PullError::Store { .. } => Self::CacheFailed,
             PullError::Stopping => Self::Stopping,
             PullError::Poisoned | PullError::UnsafeResume => Self::WrongBytes,
-            PullError::UpstreamIgnoresRanges => Self::UpstreamIgnoresRanges,
-            PullError::Unavailable { .. } => Self::Unavailable,
-            PullError::Declined { .. }
+            PullError::Unavailable { .. }
+            | PullError::Declined { .. }
             | PullError::ContentReplaced { .. }
+            | PullError::RangeNotShared
+            | PullError::UpstreamIgnoresRanges
             | PullError::Refused
             | PullError::Abandoned => Self::Other,
         }
@@ -168,8 +165,8 @@ pub(in crate::pull) enum Continuation {
     /// Read the rest of the task from the upstream, which has this long to respond. `None` adds no
     /// limit to those of the HTTP client.
     Upstream(Option<Duration>),
-    /// Ask [`super::plan`] for another form, after this failure of the current one.
-    OtherForm(Failure),
+    /// Open the range in parts, because the whole blob does not fit.
+    OtherForm,
     /// Tell the cluster that the client may have received wrong bytes.
     ReportWrongBytes,
     /// Read the rest of the response from the upstream.
@@ -266,19 +263,11 @@ impl Interruption {
             return None;
         };
         let is_opening = self.stage == Stage::Opening;
-        let failure = match self.cause {
-            // Wrong bytes in an excerpt are not reported here. Only an audit can find them, and the
-            // module `audit` tells the cluster itself.
-            Cause::WrongBytes if !is_opening && form != Form::Excerpt => {
-                return Some(Continuation::ReportWrongBytes);
-            }
-            _ if self.is_finished => return None,
-            Cause::UpstreamIgnoresRanges if form == Form::Excerpt => Failure::UpstreamIgnoresRanges,
-            Cause::CacheFull if is_opening => Failure::NoRoom,
-            Cause::CacheFull | Cause::Unavailable => Failure::Unavailable,
-            _ => return None,
-        };
-        Some(Continuation::OtherForm(failure))
+        match self.cause {
+            Cause::WrongBytes if !is_opening => Some(Continuation::ReportWrongBytes),
+            Cause::CacheFull if is_opening && form == Form::Whole => Some(Continuation::OtherForm),
+            _ => None,
+        }
     }
 
     fn takeover_step(&self) -> Option<Continuation> {

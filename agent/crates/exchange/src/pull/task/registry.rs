@@ -27,7 +27,6 @@ use super::state::OpenRun;
 use super::{EventContext, PullIo};
 use crate::pull::clients::PullClient;
 use crate::pull::download_stats::UpstreamReason;
-use crate::pull::excerpt::is_excerpt;
 use crate::pull::integrity::wrong_bytes::{self, CorruptionEvidence, WrongCopy};
 use crate::pull::piece_ranges::bytes_of;
 use crate::pull::run::{Run, log_failure};
@@ -98,8 +97,6 @@ impl PullIo {
                 downloader.handle_upstream_failed(run, ErrorClass::Refused, now);
             });
         };
-        let pull = node.pull_of(&self.id().task);
-        let scattered_ranges = pull.and_then(|pull| pull.downloader.ranges_of_scattered_run(run));
         let upstream_request = client.request.clone();
         let has_waiting_reader = self.pull_handle().is_awaited(pieces);
         let (credits, credit_receiver) = mpsc::channel(READ_AHEAD_BATCHES_MAX as usize);
@@ -110,9 +107,6 @@ impl PullIo {
                 upstream_request,
                 id: run,
             };
-            if let Some(ranges) = scattered_ranges {
-                return run.failure_event(run.fetch_scattered(&ranges).await);
-            }
             let event = run.fetch(pieces, has_waiting_reader, credit_receiver).await;
             // The bytes do not match the checksum that the upstream has sent in its response's
             // headers. No digest protects such a file, so clients and peers may already have wrong
@@ -126,6 +120,7 @@ impl PullIo {
                     resume_offset_max: Some(u64::MAX),
                     copies: Vec::from_iter(wrong_copy.await),
                     pull_will_discard_own_copy: true,
+                    ..CorruptionEvidence::default()
                 };
                 wrong_bytes::report_wrong_bytes(&run.pulls, *run.handle.blob.task(), evidence)
                     .await;
@@ -295,11 +290,9 @@ impl PullIo {
         self.status.last_error = cause;
         // An upstream that ignores the range is most likely a pull-through cache that lacks the
         // blob, and so serves it only whole. The client is not to blame, and the downloader can
-        // still request the whole blob. The pull of an excerpt does not do that, because its
-        // readers can continue with another form of the blob.
+        // still request the whole blob.
         let needs_whole_run = matches!(error_class, ErrorClass::IgnoresRanges)
-            && pieces.count < self.pull_handle().blob.geometry().pieces()
-            && !is_excerpt(&task);
+            && pieces.count < self.pull_handle().blob.geometry().pieces();
         match error_class {
             _ if matches!(error, UpstreamError::WrongChecksum) => {
                 return self.status.fail(error.into());

@@ -7,11 +7,11 @@ use darter_tracker::Geometry;
 use tracing::Instrument as _;
 
 use super::{EventContext, PullIo};
+use crate::pull::ended;
 use crate::pull::error::PullError;
 use crate::pull::integrity::distrust;
 use crate::pull::integrity::wrong_bytes::{self, CorruptionEvidence};
 use crate::pull::live::PullSnapshot;
-use crate::pull::{audit, ended};
 
 impl PullIo {
     /// Announces in gossip how many quarters of the blob this node has, from 0 to 4.
@@ -129,7 +129,6 @@ impl PullIo {
                 .running
                 .spawn_awaited_on_stop(report.in_current_span());
         }
-        audit::start_if_due(&self.entry.pulls, self.id().task);
         event_context.node.end_pull(
             &self.id().task,
             ending,

@@ -1,8 +1,7 @@
 //! The places where an interrupted read continues, in the order in which they are tried.
 
 use super::Cause::{
-    CacheFailed, CacheFull, Other, SignatureExpiring, Stopping, Truncated, Unavailable,
-    UpstreamIgnoresRanges, WrongBytes,
+    CacheFailed, CacheFull, Other, SignatureExpiring, Stopping, Truncated, WrongBytes,
 };
 use super::Continuation::{
     BypassCache, GiveUp, OtherForm, Parts, ReportWrongBytes, Successor, Upstream, UpstreamTakeover,
@@ -10,7 +9,6 @@ use super::Continuation::{
 use super::*;
 
 const BYPASS: Continuation = BypassCache(UPSTREAM_TIMEOUT);
-const REPLAN: Continuation = OtherForm(Failure::Unavailable);
 const AFTER_RESTART: [Continuation; 3] = [
     Successor(Some(SUCCESSOR_TIMEOUT)),
     Upstream(Some(UPSTREAM_TIMEOUT)),
@@ -76,10 +74,10 @@ fn the_upstream_replaces_the_cache_once_the_response_has_begun() {
     let whole = ReadScope::Range(Form::Whole);
     assert_steps([
         ("a broken disk", read(CacheFailed, |_| {}), &[BYPASS]),
-        ("a full disk", read(CacheFull, |_| {}), &[BYPASS, REPLAN]),
+        ("a full disk", read(CacheFull, |_| {}), &[BYPASS]),
         ("the proxy can forward", opening(CacheFailed, whole, Progress::NotBegun), &[]),
         ("parts may fit",
-            opening(CacheFull, whole, Progress::NotBegun), &[OtherForm(Failure::NoRoom)]),
+            opening(CacheFull, whole, Progress::NotBegun), &[OtherForm]),
         ("a slow upstream",
             opening(CacheFailed, whole, Progress::HeadersOnly),
             &[BypassCache(times::LONGEST_WAIT)]),
@@ -106,27 +104,12 @@ fn the_successor_continues_one_task_after_a_hot_restart() {
             &AFTER_RESTART[1..]),
         ("a second restart", restarted(Stopping, at(Supplier::Successor)), &AFTER_RESTART),
         ("the successor fails", restarted(Other, at(Supplier::Successor)), &[Upstream(None)]),
-        ("the upstream fails", restarted(Unavailable, at(Supplier::Upstream)), &[REPLAN]),
+        ("the upstream fails", restarted(Other, at(Supplier::Upstream)), &[]),
         ("the last resort has failed",
-            restarted(Unavailable, |read| read.tried = vec![Successor(None)]), &[REPLAN]),
+            restarted(Other, |read| read.tried = vec![Successor(None)]), &[]),
         ("the predecessor decides", restarted(Stopping, of(ReadScope::Predecessor)), &[]),
         ("a failed refresh",
-            restarted(Unavailable, |read| read.stage = Stage::ComparingWithUpstream), &[REPLAN]),
-    ]);
-}
-
-#[test]
-#[rustfmt::skip]
-fn only_an_unfinished_range_changes_its_form() {
-    assert_steps([
-        ("an outage", read(Unavailable, |_| {}), &[REPLAN]),
-        ("after the last byte", read(Unavailable, |read| read.is_finished = true), &[]),
-        ("a part", read(Unavailable, |read| read.scope = ReadScope::Task), &[]),
-        ("a blob without ranges", read(UpstreamIgnoresRanges, |_| {}), &[]),
-        ("an excerpt without ranges",
-            read(UpstreamIgnoresRanges, |read| read.scope = ReadScope::Range(Form::Excerpt)),
-            &[OtherForm(Failure::UpstreamIgnoresRanges)]),
-        ("a refusal", read(Other, |_| {}), &[]),
+            restarted(Other, |read| read.stage = Stage::ComparingWithUpstream), &[]),
     ]);
 }
 
@@ -140,7 +123,6 @@ fn wrong_bytes_are_reported_and_never_continued() {
         ("after a restart", restarted(WrongBytes, |_| {}), &[ReportWrongBytes]),
         ("a signed request", signed(WrongBytes, |_| {}), &[ReportWrongBytes]),
         ("none was sent", opening(WrongBytes, whole, Progress::NotBegun), &[]),
-        ("an excerpt", read(WrongBytes, |read| read.scope = ReadScope::Range(Form::Excerpt)), &[]),
         ("a part", restarted(WrongBytes, |read| read.scope = ReadScope::Task), &[]),
     ]);
 }
@@ -151,10 +133,10 @@ fn the_upstream_takes_a_signed_response_over_last() {
     assert_steps([
         ("the signature expires", read(SignatureExpiring, |_| {}), &[UpstreamTakeover]),
         ("a refusal", signed(Other, |_| {}), &[UpstreamTakeover]),
-        ("a full disk", signed(CacheFull, |_| {}), &[BYPASS, REPLAN, UpstreamTakeover]),
+        ("a full disk", signed(CacheFull, |_| {}), &[BYPASS, UpstreamTakeover]),
         ("from the first byte",
             signed(WrongBytes, |read| read.has_sent_nothing = true), &[ReportWrongBytes, UpstreamTakeover]),
         ("nothing is left", signed(Other, |read| read.is_finished = true), &[]),
-        ("only once", signed(Unavailable, |read| read.supplier = Supplier::UpstreamTakeover), &[]),
+        ("only once", signed(Other, |read| read.supplier = Supplier::UpstreamTakeover), &[]),
     ]);
 }
