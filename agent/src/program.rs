@@ -10,10 +10,9 @@ use darter_tools::{demo, get};
 
 use crate::app::telemetry::{LogError, journal as systemd_journal};
 use crate::app::{activation, launch};
-use crate::cli::pod::install::{self, InstallArgs};
 use crate::cli::pod::termination;
 use crate::cli::{self, Args, CliCommand};
-use clap::{CommandFactory as _, FromArgMatches as _, Parser as _};
+use clap::{CommandFactory as _, FromArgMatches as _};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 /// Runs the program. `commit` is the Git commit of this build. It is passed in so that only
@@ -22,11 +21,7 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 pub fn main(commit: Option<&'static str>) -> ExitCode {
     version::set_commit(commit);
     disable_core_dumps();
-    // This binary also acts as two other programs when it is invoked under their names: the Unix
-    // command `install`, which the container image lacks, and `dfget`, the client of Dragonfly v1.
-    if install::is_invoked(std::env::args_os().next().as_ref()) {
-        return report_result(install::run(&InstallArgs::parse()));
-    }
+    // Under the name `dfget`, this binary acts as the client of Dragonfly v1.
     if dfget::is_invoked(std::env::args_os().next().as_ref()) {
         return match Dfget::parse_args(std::env::args_os()) {
             Ok(invocation) => run_self_reporting(invocation.run()),

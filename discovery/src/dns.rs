@@ -46,10 +46,6 @@ pub struct DnsQuery {
     pub servers: Vec<SocketAddr>,
 }
 
-/// The earlier name of [`DnsQuery`].
-#[deprecated = "use `DnsQuery`"]
-pub type Query = DnsQuery;
-
 impl DnsQuery {
     /// The names to query for SRV records, best first. The name with the prefix `_gossip._udp.`
     /// comes first, because its records have only the gossip port. Without that prefix, a

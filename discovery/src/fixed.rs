@@ -34,12 +34,6 @@ pub enum SeedAddressError {
     Host,
 }
 
-/// Deprecated: the earlier name of [`SeedAddress`].
-pub use self::SeedAddress as Address;
-
-/// Deprecated: the earlier name of [`SeedAddressError`].
-pub use self::SeedAddressError as AddressError;
-
 impl FromStr for SeedAddress {
     type Err = SeedAddressError;
 

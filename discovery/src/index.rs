@@ -24,10 +24,6 @@ pub struct SeedIndex {
     union: BTreeSet<SocketAddr>,
 }
 
-/// The earlier name of [`SeedIndex`].
-#[deprecated = "use `SeedIndex`"]
-pub type Index = SeedIndex;
-
 impl SeedIndex {
     /// Creates an empty index. It ignores `own_addresses`, which are this agent's. It also ignores
     /// loopback addresses, which point back at this host, unless one of `own_addresses` is on

@@ -9,8 +9,8 @@
 //!   found.
 //! - `node` reads the labels of the agent's own node, such as the one with the key `ZONE`, and
 //!   removes the node's startup taint.
-//! - `rollout` has `finish`, which waits for a DaemonSet whose pods do a job once on each node, and
-//!   then deletes the DaemonSet. `finish_and_count` also returns the number of those nodes.
+//! - `rollout` has `finish_and_count`, which waits for a DaemonSet whose pods do a job once on each
+//!   node, and then deletes the DaemonSet.
 //! - `namespace` reads objects in the namespace of the agent's own pod, and creates warning events
 //!   there. `pod` interprets a pod's status.
 //!
@@ -45,7 +45,7 @@ use crate::update::SourceUpdate;
 pub use namespace::{ApiError, config_map_value, create_warning_event, pods, secret_value};
 pub use node::{ZONE, labels, untaint, zone};
 pub use pod::{Crash, Pod, PodState};
-pub use rollout::{finish, finish_and_count};
+pub use rollout::finish_and_count;
 use types::{ApiObject, EndpointSlice, KubernetesNode, SliceEndpoint};
 
 /// The documented label that links endpoint slices to their service.
@@ -70,10 +70,6 @@ pub struct KubernetesQuery {
     /// configuration.
     pub kubeconfig: Option<PathBuf>,
 }
-
-/// The earlier name of [`KubernetesQuery`].
-#[deprecated = "use `KubernetesQuery`"]
-pub type Query = KubernetesQuery;
 
 impl KubernetesQuery {
     /// Describes the query in the operator's terms.
@@ -104,9 +100,6 @@ pub enum WatchedKind {
     /// The internal addresses of all nodes.
     Nodes,
 }
-
-/// Deprecated: the earlier name of [`WatchedKind`].
-pub use self::WatchedKind as Watched;
 
 /// The name of the gossip port in a service.
 pub const PORT_NAME: &str = "gossip";

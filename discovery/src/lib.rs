@@ -14,10 +14,6 @@
 //! The names in this crate, such as [`Seeds`], [`SeedSource`] and [`SeedAddress`], call a bootstrap
 //! address a *seed*. That has nothing to do with an agent in the role of a seed, which stores blobs
 //! for the others.
-//!
-//! Code that uses the public items of any earlier release keeps compiling. docs/upgrading.md has
-//! the exceptions. A renamed enum keeps its earlier name as a re-export, and not as a type alias,
-//! since variants cannot be imported through an alias.
 
 pub mod backoff;
 pub mod dns;
@@ -43,7 +39,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-pub use fixed::{Address, AddressError, SeedAddress, SeedAddressError};
+pub use fixed::{SeedAddress, SeedAddressError};
 use index::{SeedIndex, SourceId};
 use list::SeedList;
 pub use seeds::Seeds;
@@ -54,10 +50,6 @@ use update::SourceUpdate;
 /// answered once. A node whose DNS is down is still a working proxy, so its agent must become ready
 /// in time for the kubelet's first readiness probes.
 pub const FIRST_ROUND_TIMEOUT: Duration = Duration::from_secs(3);
-
-/// The earlier name of [`FIRST_ROUND_TIMEOUT`].
-#[deprecated = "use `FIRST_ROUND_TIMEOUT`"]
-pub const FIRST_ROUND_PATIENCE: Duration = FIRST_ROUND_TIMEOUT;
 
 /// Capacity of the update queue. Each source sends at most a few updates a minute, and waits if the
 /// queue is full.
@@ -92,9 +84,6 @@ pub enum SeedSource {
         addresses: Vec<SeedAddress>,
     },
 }
-
-/// Deprecated: the earlier name of [`SeedSource`].
-pub use self::SeedSource as Source;
 
 /// Limit on the addresses that are shown in the description of a list.
 const DESCRIBED_ADDRESSES_MAX: usize = 4;

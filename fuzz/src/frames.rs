@@ -14,8 +14,8 @@ use darter_swarm::wire::{
     TurnFrame, TurnReply,
 };
 use darter_tracker::{
-    Added, Bitmap, ClientErrorRequest, Digest, ErrorKind, Geometry, Lease, LeaseId, LeaseState,
-    Mark, NodeId, Pause, PieceDigest, PieceIndex, PieceProof, PieceRange, PieceSize, PieceSource,
+    Bitmap, ClientErrorRequest, Digest, ErrorKind, Geometry, Lease, LeaseId, LeaseState, NodeId,
+    Pause, PieceDigest, PieceIndex, PieceProof, PieceRange, PieceSize, PieceSource, PullOptions,
     PullPieceRequest, PullPieceResponse, RegisterRequest, RegisterResponse, ReportPieceRequest,
     ReportPieceResponse, ServiceDownRequest, Signer, TaskId, UpstreamKey,
 };
@@ -114,8 +114,7 @@ impl Listener {
                     stored_piece_count, ..
                 }) => Some(NodeMessage::RequestTurn(stored_piece_count)),
                 Some(
-                    OpeningFrame::Piece { .. }
-                    | OpeningFrame::Command(_)
+                    OpeningFrame::Command(_)
                     | OpeningFrame::RequestMemberName
                     | OpeningFrame::Images,
                 )
@@ -125,12 +124,7 @@ impl Listener {
                     | OpeningFrame::Search { .. }
                     | OpeningFrame::RequestNodeReport,
                 )
-                | Some(
-                    OpeningFrame::Note(..)
-                    | OpeningFrame::Hold(_)
-                    | OpeningFrame::Why(_)
-                    | OpeningFrame::CrossZoneBytes,
-                )
+                | Some(OpeningFrame::Note(..) | OpeningFrame::Hold(_) | OpeningFrame::Why(_))
                 | None => None,
             },
             1 => read(body).map(|reply| NodeMessage::Reply(asked, Box::new(reply))),
@@ -143,7 +137,7 @@ impl Listener {
                     self.node.handle_have(from, &task(), &runs, self.now);
                     None
                 }
-                Some(SessionFrame::Finished | SessionFrame::Home(_)) | None => None,
+                Some(SessionFrame::Finished) | None => None,
             },
             3 => read(body).and_then(|reply| match reply {
                 TurnReply::Busy => Some(NodeMessage::NoTurn(None)),
@@ -226,12 +220,10 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
         run.iter().for_each(|piece| _ = have.insert(piece));
         Some(have)
     };
-    let mut marked = vec![run];
-    Mark::Only.put(&mut marked);
-    let pause = Added(Some(Pause {
+    let pause = Some(Pause {
         registry: UpstreamKey(9),
         left: Duration::from_secs(3),
-    }));
+    });
     let lease = Lease {
         id: LeaseId(1),
         pieces: run,
@@ -256,10 +248,14 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
     let pull = PullPieceRequest {
         task,
         have: some(),
-        lacking: marked,
+        lacking: vec![run],
         urgent: Some(PieceIndex(9)),
         can_fetch: true,
-        registry: Added(Some(UpstreamKey(9))),
+        registry: Some(UpstreamKey(9)),
+        options: PullOptions {
+            is_partial_read: true,
+            ..PullOptions::default()
+        },
     };
     let report = ReportPieceRequest {
         task,
@@ -306,6 +302,7 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
         Reply::PullPiece(PullPieceResponse::Pieces(vec![PieceSource {
             node: peer(2),
             pieces: run,
+            is_exporter: false,
         }])),
         Reply::PullPiece(PullPieceResponse::Wait {
             retry_after: lapse,
@@ -323,7 +320,6 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
         task,
         geometry: Some(geometry),
         have: some(),
-        home: None,
     };
     let signer = Signer {
         public_key: [1; 32],
@@ -333,7 +329,7 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
     let proof = PieceProof::new(PieceDigest::of(b"x"), signer, &[3; 64]);
     let turn = TurnReply::Turn {
         ticket: 200,
-        suggested: Added(Some(PieceIndex(3))),
+        suggested: Some(PieceIndex(3)),
     };
 
     let mut seeds: Vec<Vec<u8>> = calls
@@ -352,10 +348,11 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
         ),
         said(
             0,
-            &OpeningFrame::Piece {
+            &OpeningFrame::Batch {
                 task,
-                piece: PieceIndex(3),
+                pieces: run,
                 ticket: 7,
+                midstates: true,
             },
         ),
         said(
@@ -370,10 +367,10 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
             &PieceReply::Piece {
                 proof,
                 length: 5,
-                shortcuts: Added(Some(darter_swarm::wire::VerificationShortcuts {
+                shortcuts: darter_swarm::wire::VerificationShortcuts {
                     midstates: Some(Box::default()),
                     vouchers: Vec::new(),
-                })),
+                },
             },
         ),
         said(

@@ -165,7 +165,6 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
         EventBody::Progress { task, quarters: 4 },
         EventBody::Length { task, geometry },
         EventBody::Remove { task },
-        EventBody::Recover { task: None },
     ];
     let mut said: Vec<Vec<u8>> = Vec::new();
     for step in 0..600u32 {

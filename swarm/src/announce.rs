@@ -91,9 +91,6 @@ enum Topic {
     Progress(TaskId),
     /// The task's geometry, which the event `Length` carries.
     Geometry(TaskId),
-    /// A request that holders announce a task again, or all tasks if it is `None`. Only earlier
-    /// releases send it.
-    Recover(Option<TaskId>),
 }
 
 fn topic(body: &EventBody) -> Topic {
@@ -102,7 +99,6 @@ fn topic(body: &EventBody) -> Topic {
         | EventBody::Progress { task, .. }
         | EventBody::Remove { task } => Topic::Progress(*task),
         EventBody::Length { task, .. } => Topic::Geometry(*task),
-        EventBody::Recover { task } => Topic::Recover(*task),
     }
 }
 

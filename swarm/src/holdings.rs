@@ -86,8 +86,7 @@ impl Default for Holdings {
 impl Holdings {
     /// Applies an event and returns whether the state changed.
     ///
-    /// [`EventBody::Recover`] only asks holders to announce again, and changes nothing here. A
-    /// `Progress` outside 1 to 4 quarters is ignored.
+    /// A `Progress` outside 1 to 4 quarters is ignored.
     pub fn apply(&mut self, event: &GossipEvent) -> bool {
         let version = (event.epoch, event.sequence);
         let (task, update) = match event.body {
@@ -97,7 +96,7 @@ impl Holdings {
             }
             EventBody::Remove { task } => (task, RecordUpdate::Progress(None)),
             EventBody::Length { task, geometry } => (task, RecordUpdate::Geometry(geometry)),
-            EventBody::Progress { .. } | EventBody::Recover { .. } => return false,
+            EventBody::Progress { .. } => return false,
         };
         let authors = self.get_or_insert_authors(task);
         let mut record = authors.peek(&event.author).copied().unwrap_or_default();

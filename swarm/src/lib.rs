@@ -31,7 +31,7 @@
 //! - [`rendezvous`] picks the home of a task, [`home`] implements that role, and [`tags`] caches
 //!   the manifests that image tags resolve to.
 //! - [`task`] has the downloader of one task, and [`pull`] combines the downloader with its
-//!   sessions. [`scatter`] lets one lease cover many short ranges.
+//!   sessions.
 //! - [`retry`] classifies an upstream's failures and decides when a pull gives up, [`verdict`]
 //!   tracks an upstream's health, and [`concurrency`] adapts the number of runs.
 //! - [`upload`] schedules uploads, [`download_slots`] limits downloads, and [`prefetch`] decides
@@ -51,8 +51,6 @@
 //!   length of runs, and `speedup` measures whether an upstream is faster with more connections.
 //! - `latency` estimates how many pieces could be sent during one round trip, and `silence` adapts
 //!   the timeouts for signs of life.
-//! - `import_mark` is the extra entry in a home's list of holders that tells a member to import
-//!   pieces from another zone.
 //! - `test_effort` says how many random seeds a randomised test tries.
 
 pub mod announce;
@@ -73,7 +71,6 @@ pub mod pull;
 pub mod rendezvous;
 pub mod retry;
 mod run_length;
-pub mod scatter;
 pub mod tags;
 pub mod task;
 #[cfg(test)]
@@ -86,7 +83,6 @@ pub mod voucher;
 pub mod wire;
 
 mod backoff;
-mod import_mark;
 mod latency;
 mod lru;
 mod silence;

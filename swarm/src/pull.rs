@@ -173,8 +173,6 @@ impl Pull {
             task: self.downloader.id(),
             geometry: Some(self.downloader.geometry()),
             have: Some(self.downloader.stored_pieces().clone()).filter(|have| !have.is_empty()),
-            // Receivers ignore this field. It stays for the wire format.
-            home: None,
         }
     }
 
@@ -324,7 +322,6 @@ mod tests {
             task: pull.downloader.id(),
             geometry: Some(pull.downloader.geometry()),
             have: None,
-            home: None,
         }
     }
 

@@ -7,8 +7,6 @@
 
 use std::time::Duration;
 
-use darter_tracker::{PieceIndex, PieceRange};
-
 use crate::times;
 
 /// A run should deliver bytes for this many times its time to first byte.
@@ -21,11 +19,6 @@ pub(crate) const REQUESTED_BYTES_MAX: u64 = 128 << 20;
 /// The shortest time over which a rate is computed. A shorter measurement counts as this long.
 /// `REPEAT_DELAY_MIN` is used only because its length, 25 ms, fits.
 const ELAPSED_MIN: Duration = times::REPEAT_DELAY_MIN;
-
-/// A PullPiece call lists the ranges of pieces that its caller lacks. To ask for a run length, the
-/// caller appends an empty range to that list. That range's first index is this base plus the
-/// wanted number of pieces. A home of an earlier release ignores the empty range.
-const LENGTH_REQUEST_BASE: u32 = 1 << 31;
 
 /// Returns the number of bytes that a run needs to amortise its time to first byte. The measured
 /// response has begun after `time_to_first_byte`, and then delivered `bytes` within `elapsed`.
@@ -50,22 +43,6 @@ pub(crate) fn estimate_run_bytes(
     run_bytes.max(estimate_min).min(REQUESTED_BYTES_MAX)
 }
 
-/// Appends the request for a lease of at least `piece_count` pieces to the `lacking` ranges of a
-/// PullPiece. Appends nothing if `piece_count` is 0 or 1.
-pub(crate) fn append_min_length_request(lacking: &mut Vec<PieceRange>, piece_count: u32) {
-    let first = PieceIndex(LENGTH_REQUEST_BASE | piece_count);
-    if piece_count > 1 {
-        lacking.push(PieceRange { first, count: 0 });
-    }
-}
-
-/// Returns the run length in pieces that the `lacking` ranges of a PullPiece ask for, or 0 if they
-/// ask for none.
-pub(crate) fn requested_piece_count(lacking: &[PieceRange]) -> u32 {
-    let final_empty_range = lacking.last().filter(|range| range.count == 0);
-    final_empty_range.map_or(0, |range| range.first.0.saturating_sub(LENGTH_REQUEST_BASE))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -85,17 +62,5 @@ mod tests {
                 estimate_run_bytes(previous_mib << 20, wait, delivered_mib << 20, elapsed);
             assert_eq!(run_bytes >> 20, expected_mib, "{wait:?}, {elapsed:?}");
         }
-    }
-
-    #[test]
-    fn a_length_request_coexists_with_other_empty_ranges() {
-        let mut lacking = Vec::new();
-        // A `Mark` is a flag for the home that is also encoded as an empty range. `Last` says that
-        // the caller's next request to the upstream may be the last that succeeds.
-        darter_tracker::Mark::Last.put(&mut lacking);
-        assert_eq!(requested_piece_count(&lacking), 0);
-        append_min_length_request(&mut lacking, 70);
-        assert_eq!(requested_piece_count(&lacking), 70);
-        assert!(darter_tracker::Mark::Last.is_on(&lacking));
     }
 }

@@ -63,9 +63,8 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Instant;
 
 use darter_tracker::{
-    Added, Bitmap, ClientErrorRequest, ErrorKind, Geometry, LeaseId, LeaseState, NodeId,
-    PieceIndex, PieceRange, PullPieceResponse, RegisterResponse, ReportPieceResponse, TaskId,
-    TrackerError,
+    Bitmap, ClientErrorRequest, ErrorKind, Geometry, LeaseId, LeaseState, NodeId, PieceIndex,
+    PieceRange, PullPieceResponse, RegisterResponse, ReportPieceResponse, TaskId, TrackerError,
 };
 use rand::SeedableRng;
 use rand::rngs::StdRng;
@@ -91,8 +90,6 @@ pub struct Downloader {
     id: TaskId,
     tuning: Tuning,
     geometry: Geometry,
-    /// Whether readers want many short ranges, which share one lease ([`crate::scatter`]).
-    is_scattered: bool,
     /// The fewest pieces that a batch should have, unless its sender is slow.
     pieces_per_batch_min: u32,
     /// Whether the cluster has several zones.
@@ -163,7 +160,6 @@ impl Downloader {
             id,
             tuning: Tuning::DEFAULT,
             geometry,
-            is_scattered: false,
             pieces_per_batch_min: 1,
             has_several_zones: false,
             upstream_runs: UpstreamRuns::new(&stored_pieces, now),
@@ -188,11 +184,6 @@ impl Downloader {
     /// Overrides [`Tuning::DEFAULT`]. Call this before the first event.
     pub fn set_tuning(&mut self, tuning: Tuning) {
         self.tuning = tuning;
-    }
-
-    /// Makes this a [scattered](crate::scatter) pull. Call this before the first event.
-    pub(crate) fn set_scattered(&mut self, is_scattered: bool) {
-        self.is_scattered = is_scattered;
     }
 
     /// Tells the pull that its task is one part of a file, and that the whole file has `length`
@@ -342,24 +333,14 @@ impl Downloader {
                     self.tuning.urgent_retry_delay,
                     now,
                 );
-                // The home may have named holders for only some of a scattered pull's ranges, so
-                // such a pull asks again sooner than `PULSE`, the usual interval for polling the
-                // home.
-                let delay = if self.is_scattered {
-                    times::REPEAT_DELAY_MIN
-                } else {
-                    times::PULSE
-                };
-                self.link.schedule_pull_piece(now + delay);
+                self.link.schedule_pull_piece(now + times::PULSE);
             }
             PullPieceResponse::Wait {
                 retry_after,
                 neighbours,
                 paused,
             } => {
-                // `Added` wraps a field that a home of an earlier release does not send.
-                let Added(pause) = paused;
-                self.upstream_runs.apply_pause(pause, now);
+                self.upstream_runs.apply_pause(paused, now);
                 self.open_sessions_with(&neighbours, now);
                 // The bounds keep a faulty home from causing a busy loop or stalling the pull.
                 let delay = retry_after.clamp(times::REPEAT_DELAY_MIN, times::GONE);

@@ -40,34 +40,8 @@ pub const QUEUED_PEERS_PER_TASK_MAX: usize = 64;
 const SERVED_COUNTERS_MAX: usize = 8192;
 
 /// Identifies a turn, from the peer's request for it until its upload ends.
-///
-/// The number also tells the peer which features the uploader supports. Each darter release counts
-/// its tickets up from a *base*, and a release with more features has a higher base.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct TurnTicket(pub u64);
-
-impl TurnTicket {
-    /// The base of release 0.3.0, which sends batches. Releases that send only single pieces count
-    /// from zero.
-    const BATCHES_BASE: Self = Self(1 << 62);
-
-    /// The base of the releases that also send verification shortcuts, as the current release does.
-    const SHORTCUTS_BASE: Self = Self(3 << 61);
-
-    /// Whether the member that issued this ticket sends
-    /// [`VerificationShortcuts`](crate::wire::VerificationShortcuts): midstates and vouchers, which
-    /// make pieces cheaper to verify.
-    #[must_use]
-    pub fn allows_verification_shortcuts(self) -> bool {
-        self >= Self::SHORTCUTS_BASE
-    }
-
-    /// Whether the member that issued this ticket sends batches.
-    #[must_use]
-    pub fn allows_batch(self) -> bool {
-        self >= Self::BATCHES_BASE
-    }
-}
 
 /// The next step for a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -131,7 +105,7 @@ impl Uploads {
     #[must_use]
     pub fn new(tuning: &Tuning) -> Self {
         Self {
-            next_ticket: TurnTicket::SHORTCUTS_BASE.0,
+            next_ticket: 0,
             requests: BTreeMap::new(),
             last_turn: BTreeMap::new(),
             turns_given: 0,

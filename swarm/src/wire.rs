@@ -7,16 +7,15 @@
 //! *requester* opens a stream, and the *responder* serves it. *Sender* and *receiver* refer to the
 //! one message that is being described.
 //!
-//! Messages are encoded with postcard, and new variants are only ever appended. An `Added` field is
-//! an optional last field that earlier releases lack. It takes no bytes if it is `None`.
-//! docs/dev/wire.md describes the framing.
+//! Messages are encoded with postcard. docs/dev/wire.md describes the framing, and how messages may
+//! change.
 
 use std::time::Duration;
 
 use darter_tracker::{
-    Added, Bitmap, ClientErrorRequest, Geometry, NodeId, PieceDigest, PieceIndex, PieceProof,
-    PieceRange, PullPieceRequest, PullPieceResponse, RegisterRequest, RegisterResponse,
-    ReportPieceRequest, ReportPieceResponse, ServiceDownRequest, TaskId, TrackerError,
+    Bitmap, ClientErrorRequest, Geometry, NodeId, PieceDigest, PieceIndex, PieceProof, PieceRange,
+    PullPieceRequest, PullPieceResponse, RegisterRequest, RegisterResponse, ReportPieceRequest,
+    ReportPieceResponse, ServiceDownRequest, TaskId, TrackerError,
 };
 use serde::{Deserialize, Serialize};
 
@@ -30,17 +29,6 @@ pub enum OpeningFrame {
     Call(Call),
     /// A session for a task. Both sides send [`SessionFrame`]s until one ends it.
     Session(Offer),
-    /// Requests one piece, on a turn that the responder has given. The response is a
-    /// [`PieceReply`], possibly after some `Queued` frames. The bytes follow if the reply is
-    /// `PieceReply::Piece`.
-    Piece {
-        /// The task.
-        task: TaskId,
-        /// The piece.
-        piece: PieceIndex,
-        /// The turn, from [`TurnReply::Turn`].
-        ticket: u64,
-    },
     /// Requests a turn. The response is a [`TurnReply`], possibly after some `Queued` frames.
     ///
     /// Closing the stream gives up the turn. The piece itself is requested on another stream. A
@@ -65,10 +53,9 @@ pub enum OpeningFrame {
     /// the notice (`WrongBytesServed`), finds that the client must not resume its download
     /// (`IsResumeRefused`), or has discarded a copy (`WrongPieces`).
     WrongBytesNotice(DamageNotice),
-    /// Requests consecutive pieces on a turn that [allows
-    /// it](crate::upload::TurnTicket::allows_batch). The response begins like that to
-    /// `OpeningFrame::Piece`. For each further piece, a `PieceReply::Piece` and the bytes follow.
-    /// After any piece, the responder may end the response or refuse the rest.
+    /// Requests consecutive pieces, on a turn that the responder has given. The response is a
+    /// [`PieceReply`] for each piece, possibly after some `Queued` frames. The bytes follow each
+    /// `PieceReply::Piece`. After any piece, the responder may end the response or refuse the rest.
     Batch {
         /// The task.
         task: TaskId,
@@ -76,10 +63,8 @@ pub enum OpeningFrame {
         pieces: PieceRange,
         /// The turn, from [`TurnReply::Turn`].
         ticket: u64,
-        /// `None` asks for no [`VerificationShortcuts`]. `Some(false)` asks for vouchers only, and
-        /// `Some(true)` for midstates too. Both need a turn that allows shortcuts (see
-        /// [`crate::upload::TurnTicket`]).
-        midstates: Added<bool>,
+        /// Whether the requester wants [`VerificationShortcuts::midstates`].
+        midstates: bool,
     },
     /// Asks whether the responder has pieces of a task. The response is [`SearchFrame`]s, ending in
     /// `Done`.
@@ -102,10 +87,6 @@ pub enum OpeningFrame {
     /// Asks what the responder has recorded about the image, file or model with this name, for
     /// `darter why`. The response is a `String` of JSON, so that a later release can add fields.
     Why(String),
-    /// Asks how many bytes the responder has had from peers in other zones. The response is a
-    /// `u64`. The count is not a field of [`NodeReport`], because earlier releases would reject
-    /// such a report.
-    CrossZoneBytes,
 }
 
 /// A note's text and its age. An empty text means that there is no note.
@@ -182,6 +163,8 @@ pub struct NodeReport {
     /// The bytes that bypassed the swarm.
     #[serde(rename = "past_swarm")]
     pub bypassed_bytes: u64,
+    /// The bytes received from peers in other zones. `None` stands for a node without a report.
+    pub cross_zone_bytes: Option<u64>,
     /// The health checks that fail.
     pub problems: Vec<FailedCheck>,
 }
@@ -392,8 +375,6 @@ pub struct Offer {
     pub geometry: Option<Geometry>,
     /// The pieces that the sender has, if any.
     pub have: Option<Bitmap>,
-    /// Ignored. Earlier releases send the member that they use as the task's home.
-    pub home: Option<NodeId>,
 }
 
 /// A frame of a session after the initiator's offer.
@@ -405,23 +386,18 @@ pub enum SessionFrame {
     Have(Vec<PieceRange>),
     /// The sender needs no more updates but still serves the pieces it offered.
     Finished,
-    /// Ignored. Earlier releases send the member that they use as the task's home.
-    Home(NodeId),
 }
 
 /// The response to [`OpeningFrame::RequestTurn`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TurnReply {
-    /// The requester may take one piece, or a batch if the ticket allows that. It must choose
-    /// immediately.
+    /// The requester may take one piece or a batch. It must choose immediately.
     Turn {
-        /// Identifies the turn in [`OpeningFrame::Piece`] or [`OpeningFrame::Batch`]. The numeric
-        /// range that it lies in also says which features the sender supports
-        /// ([`TurnTicket`](crate::upload::TurnTicket)).
+        /// Identifies the turn in [`OpeningFrame::Batch`].
         ticket: u64,
         /// A piece that the sender suggests, because no neighbour is known to have it yet. The
         /// sender cycles through such pieces, so that peers take different ones.
-        suggested: Added<PieceIndex>,
+        suggested: Option<PieceIndex>,
     },
     /// The sender gives no turn at the moment, for example because its queue of requests for turns
     /// is full.
@@ -442,8 +418,8 @@ pub enum PieceReply {
         proof: PieceProof,
         /// The number of bytes that follow.
         length: u32,
-        /// The shortcuts, if the request has asked for them.
-        shortcuts: Added<VerificationShortcuts>,
+        /// What makes the piece cheaper to verify.
+        shortcuts: VerificationShortcuts,
     },
     /// The turn has expired or was not the requester's, or the sender cannot read the piece at the
     /// moment. Retry, or try another peer.
@@ -466,53 +442,4 @@ pub struct VerificationShortcuts {
     /// Vouchers for pieces of the batch, though not necessarily for this piece. Each replaces the
     /// checks of several signatures. A batch has no more vouchers than pieces.
     pub vouchers: Vec<Voucher>,
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// These bytes must not change. A member of an earlier release fails to decode an appended
-    /// variant, as this release does with variant 8 in the last assertion. Each variant's encoding
-    /// begins with its index, such as 6 for `Call::AskTag`. A `Duration` is encoded as its seconds
-    /// and nanoseconds, and the number 200 as the varint `[200, 1]`.
-    #[test]
-    fn new_variants_and_fields_are_appended() {
-        let tag = TagId::new("https://r:443", "a", "b");
-        let accepts = AcceptHash::new(["c/d"]);
-        let encode = |call: Call| {
-            let bytes = postcard::to_stdvec(&call).unwrap();
-            assert_eq!(postcard::from_bytes::<Call>(&bytes), Ok(call));
-            bytes
-        };
-        let ask = encode(Call::AskTag {
-            tag,
-            accepts,
-            max_age: Duration::new(5, 7),
-        });
-        assert_eq!(
-            ask,
-            [&[6], &tag.as_bytes()[..], accepts.as_bytes(), &[5, 7]].concat()
-        );
-        let forget = encode(Call::TellTag {
-            tag,
-            update: TagUpdate::Forget,
-        });
-        assert_eq!(forget, [&[7], &tag.as_bytes()[..], &[2]].concat());
-        assert_eq!(
-            postcard::to_stdvec(&Reply::Tag(TagAnswer::AskRegistry)),
-            Ok(vec![6, 1])
-        );
-        let encode_turn = |piece| {
-            postcard::to_stdvec(&TurnReply::Turn {
-                ticket: 200,
-                suggested: Added(piece),
-            })
-        };
-        assert_eq!(
-            (encode_turn(None), encode_turn(Some(PieceIndex(3)))),
-            (Ok(vec![0, 200, 1]), Ok(vec![0, 200, 1, 3]))
-        );
-        assert!(postcard::from_bytes::<Call>(&[&[8], &ask[1..]].concat()).is_err());
-    }
 }

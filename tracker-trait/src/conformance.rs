@@ -10,13 +10,10 @@
 //! Two names come from Dragonfly v1, another peer-to-peer distributor of images. With
 //! `service_down`, a member leaves one task. With a `ClientErrorRequest`, it reports a peer that
 //! has failed to deliver pieces.
-//!
-//! `Added` wraps an optional field that was added to a message after its first version.
-//! `Added::default()` leaves the field unset.
 
 use crate::{
-    Added, Bitmap, ClientErrorRequest, Digest, ErrorKind, Geometry, Lease, LeaseState, NodeId,
-    PieceIndex, PieceRange, PieceSize, PullPieceRequest, PullPieceResponse, RegisterRequest,
+    Bitmap, ClientErrorRequest, Digest, ErrorKind, Geometry, Lease, LeaseState, NodeId, PieceIndex,
+    PieceRange, PieceSize, PullOptions, PullPieceRequest, PullPieceResponse, RegisterRequest,
     ReportPieceRequest, ServiceDownRequest, TaskId, Tracker, TrackerError,
 };
 
@@ -142,7 +139,8 @@ impl<T: Tracker> Suite<'_, T> {
             lacking: all_pieces(),
             urgent: None,
             can_fetch,
-            registry: Added::default(),
+            registry: None,
+            options: PullOptions::default(),
         };
         self.tracker(member)
             .pull_piece(self.subjects.home, request)
@@ -174,7 +172,7 @@ impl<T: Tracker> Suite<'_, T> {
             lease: lease.map(|lease| lease.id),
             pieces,
             release: false,
-            pause: Added::default(),
+            pause: None,
         };
         let response = self
             .tracker(member)
@@ -193,7 +191,8 @@ impl<T: Tracker> Suite<'_, T> {
             lacking: all_pieces(),
             urgent: None,
             can_fetch: CAN_FETCH,
-            registry: Added::default(),
+            registry: None,
+            options: PullOptions::default(),
         };
         let outcome = self
             .tracker(0)

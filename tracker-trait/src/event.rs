@@ -3,8 +3,8 @@
 //! Events carry the state that must outlive a task's home. Each is signed by its author and is
 //! idempotent. An author's events are ordered by (epoch, sequence), and a later event replaces that
 //! author's earlier one on the same subject. A task's progress, including its start and removal, is
-//! one subject, and its geometry is another. A `Recover` is a third. The availability of individual
-//! pieces is never gossiped.
+//! one subject, and its geometry is another. The availability of individual pieces is never
+//! gossiped.
 
 use serde::{Deserialize, Serialize};
 
@@ -24,10 +24,6 @@ pub struct GossipEvent {
     /// The payload.
     pub body: EventBody,
 }
-
-/// The earlier name of [`GossipEvent`].
-#[deprecated = "use `GossipEvent`"]
-pub type Event = GossipEvent;
 
 /// The payload of an event.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -57,11 +53,5 @@ pub enum EventBody {
         task: TaskId,
         /// Its geometry.
         geometry: Geometry,
-    },
-    /// The author has lost its state or is a new home, and asks holders to announce themselves
-    /// again. Only earlier releases send it, but the agent still responds if it names a task.
-    Recover {
-        /// The task, or `None` for all tasks. The agent ignores an event with `None`.
-        task: Option<TaskId>,
     },
 }

@@ -10,17 +10,13 @@
 //!
 //! Suggested reading order: [`digest`] and [`task`] (the content), [`piece`] (the units of
 //! transfer), [`peer`] (the members), [`request`] (calls to a home), [`event`] (broadcasts),
-//! [`error`]. `pause` has the backoffs that upstreams ask for, and `added` lets a message gain a
-//! field that older members lack. [`memory`] is the in-memory implementation. [`conformance`] is
-//! the suite that every implementation passes.
+//! [`error`]. `pause` has the backoffs that upstreams ask for.
+//! [`memory`] is the in-memory implementation. [`conformance`] is the suite that every
+//! implementation passes.
 //!
 //! This crate has no sockets, encodings, keys or clocks. Its types derive serde's traits, and the
 //! agent encodes and sends them.
-//!
-//! Code that uses the public items of any earlier release keeps compiling. docs/upgrading.md has
-//! the exceptions.
 
-pub mod added;
 pub mod conformance;
 pub mod digest;
 pub mod error;
@@ -32,21 +28,16 @@ pub mod piece;
 pub mod request;
 pub mod task;
 
-pub use added::Added;
 pub use digest::{Digest, DigestError};
 pub use error::TrackerError;
-#[allow(deprecated)]
-pub use event::Event;
 pub use event::{EventBody, GossipEvent};
-// `RegistryTag` is another name for `UpstreamKey`, and has nothing to do with an image's tag.
-pub use pause::{Pause, RegistryTag, UpstreamKey};
+pub use pause::{Pause, UpstreamKey};
 pub use peer::{NodeId, Role};
 pub use piece::{Bitmap, PieceDigest, PieceIndex, PieceProof, PieceRange, PieceSize, Signer};
-// A `Mark` is a flag that a call to the home carries, such as "the registry ignores ranges".
 pub use request::{
-    ClientErrorRequest, ErrorKind, Lease, LeaseId, LeaseState, Mark, PieceSource, PullPieceRequest,
-    PullPieceResponse, RegisterRequest, RegisterResponse, ReportPieceRequest, ReportPieceResponse,
-    ServiceDownRequest,
+    ClientErrorRequest, ErrorKind, Lease, LeaseId, LeaseState, PieceSource, PullOptions,
+    PullPieceRequest, PullPieceResponse, RegisterRequest, RegisterResponse, ReportPieceRequest,
+    ReportPieceResponse, ServiceDownRequest,
 };
 pub use task::{Geometry, GeometryError, PieceSizeRule, TaskId};
 

@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use crate::{
-    Added, Bitmap, ClientErrorRequest, Geometry, Lease, LeaseId, LeaseState, NodeId, PieceIndex,
+    Bitmap, ClientErrorRequest, Geometry, Lease, LeaseId, LeaseState, NodeId, PieceIndex,
     PieceRange, PieceSource, PullPieceRequest, PullPieceResponse, RegisterRequest,
     RegisterResponse, ReportPieceRequest, ReportPieceResponse, ServiceDownRequest, TaskId, Tracker,
     TrackerError,
@@ -30,10 +30,6 @@ const LEASE_TIMEOUT: Duration = Duration::MAX;
 /// The state that all members share.
 #[derive(Clone, Debug, Default)]
 pub struct MemoryCluster(Arc<Mutex<BTreeMap<TaskId, MemoryTask>>>);
-
-/// The earlier name of [`MemoryCluster`].
-#[deprecated = "use `MemoryCluster`"]
-pub type Cluster = MemoryCluster;
 
 #[derive(Debug, Default)]
 struct MemoryTask {
@@ -200,6 +196,7 @@ impl Tracker for MemoryTracker {
                         first: *piece,
                         count: 1,
                     },
+                    is_exporter: false,
                 });
             }
         }
@@ -225,9 +222,7 @@ impl Tracker for MemoryTracker {
         Ok(PullPieceResponse::Wait {
             retry_after: RETRY_AFTER,
             neighbours,
-            // No registry is paused. `Added` is the `Option` for a field that the messages of
-            // earlier releases lack.
-            paused: Added::default(),
+            paused: None,
         })
     }
 

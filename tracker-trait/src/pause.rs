@@ -5,9 +5,6 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-/// Deprecated: the earlier path of [`crate::Added`].
-pub use crate::added::Added;
-
 /// An identifier of an upstream. It is opaque, because members only need to know whether they use
 /// the same upstream. A key may also stand for less than a whole upstream: the key that the agent
 /// sends to homes is a hash of the blob's URL and the user name in the client's credentials, since
@@ -18,9 +15,6 @@ pub use crate::added::Added;
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
 pub struct UpstreamKey(pub u64);
-
-/// The earlier name of [`UpstreamKey`].
-pub use UpstreamKey as RegistryTag;
 
 impl UpstreamKey {
     /// Returns the key for a text that names the upstream, such as `scheme://host:port`. The text

@@ -11,8 +11,7 @@ use crate::peer::NodeId;
 pub struct PieceIndex(pub u32);
 
 /// A run of consecutive pieces. *Run* here means any such range, not only one that is fetched from
-/// the upstream. In a message's list of runs, an empty run names no pieces, and is instead a flag
-/// on that list. The run's `first` is then the number of the flag, such as a [`Mark`](crate::Mark).
+/// the upstream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct PieceRange {
     /// The first piece.

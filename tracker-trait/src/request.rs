@@ -1,63 +1,16 @@
 //! Requests from a downloader to a task's home, and the home's responses.
 //!
 //! Here a *run* is any range of consecutive pieces, whether or not it is being fetched. The
-//! *registry* is the task's upstream, of whatever kind. An [`Added`] field is optional, because the
-//! first version of its message lacks it.
+//! *registry* is the task's upstream, of whatever kind.
 
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::added::Added;
 use crate::pause::{Pause, UpstreamKey};
 use crate::peer::NodeId;
 use crate::piece::{Bitmap, PieceIndex, PieceRange};
 use crate::task::{Geometry, TaskId};
-
-/// A flag on a list of runs, encoded as an empty run at the list's start. That run's `first` is the
-/// number of the variant.
-///
-/// A member that does not know the flag sees only an empty run, so all versions interoperate. No
-/// variant may get the number 3, with which the crate `swarm` flags the request of a scattered
-/// pull.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Mark {
-    /// On [`PullPieceRequest::lacking`]: the caller wants only the listed pieces, and a reader is
-    /// waiting for them.
-    Only,
-    /// On [`PullPieceRequest::lacking`]: the caller's next request to the registry may be the last
-    /// that succeeds, for example because its token is about to expire. The lease should therefore
-    /// cover as much as one request can fetch.
-    Last,
-    /// On [`RegisterRequest::runs`]: the registry serves the blob only whole, in a single response.
-    Whole,
-}
-
-impl Mark {
-    const fn as_empty_run(self) -> PieceRange {
-        PieceRange {
-            first: PieceIndex(self as u32),
-            count: 0,
-        }
-    }
-
-    /// Adds this mark to `runs`.
-    pub fn put(self, runs: &mut Vec<PieceRange>) {
-        runs.insert(0, self.as_empty_run());
-    }
-
-    /// Whether this mark is on the list `runs`.
-    #[must_use]
-    pub fn is_on(self, runs: &[PieceRange]) -> bool {
-        runs.iter()
-            .take_while(|run| run.count == 0)
-            .take(Self::VARIANT_COUNT)
-            .any(|run| *run == self.as_empty_run())
-    }
-
-    /// Bounds the search for a mark in a list of runs.
-    const VARIANT_COUNT: usize = 3;
-}
 
 /// Registers the caller as a member that downloads a task, or already has it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -73,8 +26,10 @@ pub struct RegisterRequest {
     /// that the caller is its only downloader.
     pub moved: bool,
     /// The pieces that the caller is fetching from the registry and has not received yet, under
-    /// another home's leases or without one. At most [`Self::RUNS_MAX`] runs. May carry a [`Mark`].
+    /// another home's leases or without one. At most [`Self::RUNS_MAX`] runs.
     pub runs: Vec<PieceRange>,
+    /// Whether the registry serves the blob only whole, in a single response.
+    pub is_rangeless: bool,
 }
 
 impl RegisterRequest {
@@ -90,6 +45,7 @@ impl RegisterRequest {
             have,
             moved: false,
             runs: Vec::new(),
+            is_rangeless: false,
         }
     }
 }
@@ -120,13 +76,9 @@ pub struct PullPieceRequest {
     /// Wanted pieces that none of the caller's neighbours offers, in at most [`Self::LACKING_MAX`]
     /// runs. The `urgent` piece is also listed if only one neighbour offers it, and that neighbour
     /// does not serve it.
-    ///
-    /// The list may carry [`Mark`]s. The crate `swarm` encodes further hints as empty runs, such as
-    /// the desired length of a lease, and an implementation of `Tracker` may ignore those. The
-    /// request of a scattered pull may have more runs than `LACKING_MAX`.
     pub lacking: Vec<PieceRange>,
     /// The piece that one of the caller's clients has been waiting for too long, which in the crate
-    /// `swarm` normally means 500 ms. A caller with `Mark::Only` may name a piece at once. If no
+    /// `swarm` normally means 500 ms. A partial read may name a piece at once. If no
     /// member can supply the piece, the home leases it to the caller. The home's limits on
     /// concurrent leases do not apply to that lease.
     pub urgent: Option<PieceIndex>,
@@ -136,12 +88,35 @@ pub struct PullPieceRequest {
     /// The registry that the caller fetches from. Members may fetch one task from different
     /// registries. With this field, the home can make the caller wait only for a pause of the
     /// caller's own registry.
-    pub registry: Added<UpstreamKey>,
+    pub registry: Option<UpstreamKey>,
+    /// What kind of lease would suit the caller.
+    pub options: PullOptions,
+}
+
+/// Hints for a lease, which an implementation of `Tracker` may ignore.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PullOptions {
+    /// The caller wants only the lacking pieces, and a reader is waiting for them.
+    pub is_partial_read: bool,
+    /// The caller's next request to the registry may be the last that succeeds, for example because
+    /// its token is about to expire. The lease should cover as much as one request can fetch.
+    pub is_final_request: bool,
+    /// The caller's peers are slow, so it wants to try the registry with the lacking run.
+    pub is_trial: bool,
+    /// The number of pieces that would amortise the registry's time to first byte.
+    pub piece_count_min: u32,
 }
 
 impl PullPieceRequest {
     /// Limit on `lacking`. Further runs wait for the next call.
     pub const LACKING_MAX: usize = 64;
+
+    /// Returns the run with which the caller wants to try the registry.
+    #[must_use]
+    pub fn trial_run(&self) -> Option<PieceRange> {
+        let run = self.lacking.first().copied();
+        run.filter(|_| self.options.is_trial)
+    }
 }
 
 /// The response to [`PullPieceRequest`].
@@ -159,7 +134,7 @@ pub enum PullPieceResponse {
         neighbours: Vec<NodeId>,
         /// A pause, during which no member may contact the registry that it names. A caller that
         /// uses a different registry says so in `PullPieceRequest::registry` of its next request.
-        paused: Added<Pause>,
+        paused: Option<Pause>,
     },
     /// The caller holds all pieces.
     Finish {
@@ -191,10 +166,11 @@ pub struct Lease {
 pub struct PieceSource {
     /// The member.
     pub node: NodeId,
-    /// The member's pieces. An empty range says that the member is an exporter in another zone. The
-    /// caller then opens no session with it, and imports only the pieces that the response's other
-    /// entries list for that member.
+    /// The member's pieces.
     pub pieces: PieceRange,
+    /// Whether the member is in another zone. The caller then opens no session with it, and imports
+    /// only these pieces.
+    pub is_exporter: bool,
 }
 
 /// Reports pieces that the caller now holds.
@@ -214,7 +190,7 @@ pub struct ReportPieceRequest {
     /// registry has asked for this backoff. Otherwise the registry has accepted the caller's
     /// request but has not started to respond, and other members should not send the same request.
     /// The home accepts a pause only from the member that has the lease.
-    pub pause: Added<Pause>,
+    pub pause: Option<Pause>,
 }
 
 /// The response to [`ReportPieceRequest`].
@@ -271,23 +247,4 @@ pub enum ErrorKind {
     /// The peer has sent no packet while a response was pending. In the crate `swarm`, the time
     /// limit for that adapts to the network, and is normally 500 ms.
     Silent,
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn marks_are_readable_and_add_no_pieces() {
-        let run = PieceRange {
-            first: PieceIndex(2),
-            count: 3,
-        };
-        let mut runs = vec![run];
-        assert!(!Mark::Only.is_on(&runs));
-        Mark::Only.put(&mut runs);
-        Mark::Last.put(&mut runs);
-        assert!(Mark::Only.is_on(&runs) && Mark::Last.is_on(&runs) && !Mark::Whole.is_on(&runs));
-        assert!(runs.iter().flat_map(|run| run.iter()).eq(run.iter()));
-    }
 }

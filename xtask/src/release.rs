@@ -169,7 +169,6 @@ impl ReleaseImage {
             fs::create_dir_all(folder)?;
         }
         fs::copy(program, bin.join("darter"))?;
-        symlink("darter", bin.join("install"))?;
         fs::copy(AUTHORITIES, authorities)
             .context("the system's certificate authorities (ca-certificates)")?;
         fs::set_permissions(files.join("tmp"), Permissions::from_mode(0o1777))?;

@@ -46,10 +46,6 @@ pub(crate) struct ClusterStatusEntry {
     /// affect `state`.
     #[serde(default)]
     pub(crate) sources_down: Vec<DownUpstreamView>,
-    /// The bytes that the node has received from peers in other zones. `None` if the node has not
-    /// sent the number. Releases up to 0.4.0 do not send it.
-    #[serde(default)]
-    pub(crate) cross_zone_bytes: Option<u64>,
 }
 
 impl ClusterStatusEntry {
@@ -58,7 +54,6 @@ impl ClusterStatusEntry {
         gossip_address: Option<SocketAddr>,
         report: NodeReport,
         down_upstreams: Vec<DownUpstream>,
-        cross_zone_bytes: Option<u64>,
     ) -> Self {
         let state = if report.problems.is_empty() {
             NodeHealthState::Healthy
@@ -70,7 +65,6 @@ impl ClusterStatusEntry {
             gossip: gossip_address,
             report,
             sources_down: down_upstream_views(down_upstreams),
-            cross_zone_bytes,
         }
     }
 
@@ -85,7 +79,6 @@ impl ClusterStatusEntry {
             gossip: Some(gossip_address),
             report,
             sources_down: Vec::new(),
-            cross_zone_bytes: None,
         }
     }
 }
@@ -109,13 +102,9 @@ impl AdminState {
             bytes_from_peers: traffic.from_peers.saturating_sub(traffic.for_other_nodes),
             bytes_from_upstreams: traffic.from_registries,
             bypassed_bytes: traffic.bypassed,
+            cross_zone_bytes: Some(traffic.from_other_zones),
             problems: health.failures(),
         }
-    }
-
-    /// Returns the bytes that this node has received from peers in other zones.
-    pub fn cross_zone_bytes(&self) -> u64 {
-        self.traffic().from_other_zones
     }
 
     /// Returns the bytes that this node has received from peers beyond what its own clients needed.
@@ -200,12 +189,7 @@ impl AdminState {
         self.refresh_runtime_problems().await;
         let own_view = |gossip_address| {
             let down_upstreams = self.metrics.outages.down_upstreams();
-            ClusterStatusEntry::reported(
-                gossip_address,
-                self.report(),
-                down_upstreams,
-                Some(self.cross_zone_bytes()),
-            )
+            ClusterStatusEntry::reported(gossip_address, self.report(), down_upstreams)
         };
         // An agent without the cluster's secret does not gossip, and knows only itself.
         let Some((gossip, member_queries)) = self.gossip.as_ref().zip(self.member_queries.as_ref())
@@ -217,10 +201,9 @@ impl AdminState {
         // Although `self.images` sends the query for down upstreams, the replies cover upstreams of
         // every kind, not only registries. The last two calls refresh `member_names` and the
         // bootstrap addresses. The code below needs both to list the nodes that send no report.
-        let (replies, mut down_upstreams_by_member, cross_zone_bytes_by_member, ..) = tokio::join!(
+        let (replies, mut down_upstreams_by_member, ..) = tokio::join!(
             member_queries.collect(),
             self.images.ask_peers_for_down_upstreams(),
-            member_queries.ask_cross_zone_bytes_received(),
             self.fetch_member_names(),
             self.refresh_bootstrap_addresses()
         );
@@ -240,7 +223,6 @@ impl AdminState {
                         Some(member.gossip_address),
                         report.clone(),
                         down_upstreams.unwrap_or_default(),
-                        cross_zone_bytes_by_member.get(&member.id).copied(),
                     );
                 }
                 MemberResponse::Unsupported => NodeHealthState::EarlierRelease,

@@ -489,6 +489,8 @@ impl PeerHealth {
     /// Checks that the node is not alone.
     fn check_members(&self) -> CheckResult {
         match &self.alone {
+            // The first node of a rolling upgrade has no fault.
+            Some(alone) if alone.hears_other_version => Ok(alone.to_string()),
             Some(alone) => Err(alone.to_string()),
             None if self.addresses_without_member.is_empty() => {
                 Ok(format!("{} besides this node", self.peer_count))

@@ -74,7 +74,7 @@ impl PullSummary {
     ) -> Vec<Self> {
         let mut groups: Vec<PullGroup<'_>> = Vec::new();
         for (index, pull) in running.iter().chain(ended).enumerate() {
-            let name = model_name(pull).unwrap_or_else(|| pull_name(pull).to_owned());
+            let name = model_name(pull).unwrap_or_else(|| pull.name.clone());
             let span = active_span_unix_ms(pull);
             let belongs_to = |group: &&mut PullGroup<'_>| {
                 group.name == name && group.span_unix_ms.start.saturating_sub(span.end) < GAP_MAX_MS
@@ -203,16 +203,6 @@ pub(crate) fn percent(part: u64, whole: u64) -> u64 {
     (exact.round() as u64).clamp(1, 99)
 }
 
-/// Returns the name of a pull's image or file. An agent of an earlier release sends only the
-/// repository, in `short_name`.
-pub(crate) fn pull_name(pull: &DownloadSummary) -> &str {
-    if pull.name.is_empty() {
-        &pull.short_name
-    } else {
-        &pull.name
-    }
-}
-
 /// Returns `hf://ORG/MODEL` if the pull is of a file at a hub.
 fn model_name(pull: &DownloadSummary) -> Option<String> {
     // `short_name` and `name` are the same for a file, and differ for an image.
@@ -250,13 +240,6 @@ fn upstream_name(pull: &DownloadSummary) -> String {
 
 /// Returns the period in which a pull was at work.
 fn active_span_unix_ms(pull: &DownloadSummary) -> Range<u64> {
-    // The records of release 0.4.0 and before have their end only as text, in whole seconds.
-    if pull.ended_unix_ms == 0 {
-        let ended = humantime::parse_rfc3339(&pull.ended).unwrap_or(SystemTime::UNIX_EPOCH);
-        let since_1970 = ended.duration_since(SystemTime::UNIX_EPOCH);
-        let end = since_1970.unwrap_or_default().as_millis() as u64;
-        return end.saturating_sub(pull.duration_ms)..end;
-    }
     let start = pull.ended_unix_ms.saturating_sub(pull.duration_ms);
     if is_abandoned(pull) {
         // A pull that its client has abandoned stays open for up to five seconds, in case the

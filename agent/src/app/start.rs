@@ -517,10 +517,8 @@ impl Backend {
             let admin = admin_for_why.clone();
             Box::pin(async move { admin.answer_why_query(&queried_name).await })
         });
-        let admin_for_traffic = admin.clone();
         let responders = Responders {
             images,
-            cross_zone_bytes: Box::new(move || admin_for_traffic.cross_zone_bytes()),
             report: Box::new(move || admin.report()),
             hold,
             why,

@@ -7,14 +7,12 @@
 //! - `environment` has the variables that the Helm chart sets in an agent's pod.
 //! - `finish` is the last step of an uninstall. It waits for the DaemonSet whose pods remove the
 //!   agent from the runtimes' configuration. Such a pod becomes ready once it has done that.
-//! - `install` imitates `install` from coreutils, which the DaemonSets of earlier releases run.
 //! - `provider` copies the kubelet's credential provider into the pod.
 //! - `termination` writes a container's termination message.
 
 mod chown;
 mod environment;
 mod finish;
-pub mod install;
 mod provider;
 pub(crate) mod termination;
 

@@ -19,14 +19,13 @@ pub struct ListArgs {
     pub json: bool,
 }
 
-/// Fetches the requests that failed or bypassed the swarm. Returns `null` after any error, as when
-/// an older agent does not serve this path.
+/// Fetches the requests that failed or bypassed the swarm. Returns `null` after any error.
 pub(super) async fn fetch_misses(agent: &AdminArgs) -> Value {
     agent.get("/api/v1/missed").await.unwrap_or_default()
 }
 
 /// Fetches the upstreams that are down, and the list of the stale responses that the agent has
-/// served. Returns an empty view after any error, as when an older agent does not serve this path.
+/// served. Returns an empty view after any error.
 pub(super) async fn fetch_outages(agent: &AdminArgs) -> OutagesView {
     parse_or_default(&agent.get("/api/v1/outages").await.unwrap_or_default())
 }

@@ -18,16 +18,15 @@ use std::process::ExitCode;
 
 use darter_common::image::ImageReference;
 use darter_common::readable::sanitized_json;
-use darter_common::terminal::{print, print_to_stderr};
+use darter_common::terminal::print;
 use darter_common::url::{has_clear_host, redact, redact_except_path, redact_if_url};
 use darter_exchange::pull::DownloadSummary;
 use darter_tools::admin_client::AdminArgs;
 use serde_json::Value;
 use url::Url;
 
-use super::query::{fetch_misses, fetch_outages, parse, parse_or_default};
-use crate::admin::pull_summary::pull_name;
-use crate::admin::why::{NodeActivity, WhyQuery, WhyView, parse_name};
+use super::query::{parse, parse_or_default};
+use crate::admin::why::{WhyQuery, WhyView, parse_name};
 
 /// Arguments of `darter why`.
 #[derive(Clone, Debug, clap::Args)]
@@ -57,11 +56,17 @@ pub async fn why(args: &WhyArgs) -> anyhow::Result<ExitCode> {
         let mut pulls: Vec<Value> = parse(&args.agent.get("/api/v1/pulls").await?)?;
         pulls.retain(|pull| {
             let pull: DownloadSummary = parse_or_default(pull);
-            query.matches_task_or_name(&pull.task, pull_name(&pull))
+            query.matches_task_or_name(&pull.task, &pull.name)
         });
         return Ok(print(&sanitized_json(&pulls.into())));
     }
-    let view = fetch_view(&args.agent, &what, &query).await?;
+    let encoded: String = form_urlencoded::byte_serialize(what.as_bytes()).collect();
+    let view = parse(
+        &args
+            .agent
+            .get(&format!("/api/v1/why?what={encoded}"))
+            .await?,
+    )?;
     Ok(print(&format_report(&what, &query, &view, args.verbose)))
 }
 
@@ -85,31 +90,6 @@ fn as_recorded(name: &str) -> anyhow::Result<String> {
         "expected an image, a file's URL, hf://ORG/MODEL, s3://BUCKET/KEY or a digest"
     );
     Ok(recorded)
-}
-
-/// Fetches the records of all nodes. An agent of an earlier release can only return its own node's
-/// records.
-async fn fetch_view(
-    agent: &AdminArgs,
-    what: &str,
-    query: &WhyQuery<'_>,
-) -> anyhow::Result<WhyView> {
-    let encoded_what: String = form_urlencoded::byte_serialize(what.as_bytes()).collect();
-    if let Some(view) = agent
-        .get_if_supported(&format!("/api/v1/why?what={encoded_what}"))
-        .await?
-    {
-        return parse(&view);
-    }
-    print_to_stderr("This agent runs an earlier release, so the answer covers only its own node.");
-    let pulls = parse_or_default(&agent.get("/api/v1/pulls").await?);
-    let misses = parse_or_default(&fetch_misses(agent).await);
-    let own_node =
-        NodeActivity::of_earlier_release(query, pulls, misses, fetch_outages(agent).await);
-    Ok(WhyView {
-        nodes: vec![own_node],
-        ..WhyView::default()
-    })
 }
 
 /// Returns the whole output: the first lines (`answer`), the table of pulls, and the notes on

@@ -22,7 +22,7 @@ use darter_swarm::wire::{
 use darter_tools::demo::image::DemoBlob;
 use darter_tracker::memory::MemoryCluster;
 use darter_tracker::{
-    Added, Bitmap, Geometry, NodeId, PieceDigest, PieceIndex, PieceProof, PieceRange,
+    Bitmap, Geometry, NodeId, PieceDigest, PieceIndex, PieceProof, PieceRange, PullOptions,
     PullPieceRequest, PullPieceResponse, RegisterRequest, Role, ServiceDownRequest, TaskId,
     Tracker as _,
 };
@@ -258,7 +258,8 @@ impl TestMember {
             lacking,
             urgent: None,
             can_fetch: true,
-            registry: Added::default(),
+            registry: None,
+            options: PullOptions::default(),
         };
         self.tracker
             .pull_piece(self.tracker.homes(&task)[0], request)
@@ -311,10 +312,11 @@ impl TestMember {
     ) -> (PieceReply, PeerStream) {
         let mut stream = self.transport.open_for_piece(peer).await.unwrap();
         stream
-            .send_last(&OpeningFrame::Piece {
+            .send_last(&OpeningFrame::Batch {
                 task,
-                piece: PieceIndex(piece),
+                pieces: batch::single(PieceIndex(piece)),
                 ticket,
+                midstates: false,
             })
             .await
             .unwrap();
@@ -333,15 +335,7 @@ impl TestMember {
         let mut line = self.line(peer, task).await;
         let ticket = ticket(&mut line).await?;
         match self.piece(peer, task, piece, ticket).await {
-            (
-                PieceReply::Piece {
-                    proof,
-                    length,
-                    shortcuts,
-                },
-                mut stream,
-            ) => {
-                assert_eq!(shortcuts.0, None, "earlier releases reject them");
+            (PieceReply::Piece { proof, length, .. }, mut stream) => {
                 Some((proof, stream.receive_bytes(length as usize).await.unwrap()))
             }
             (PieceReply::NotCached, _) => None,
@@ -468,7 +462,6 @@ impl Liar {
             mut stream,
         } = incoming;
         match stream.receive::<OpeningFrame>().await? {
-            // Ignore these, as an older version does.
             None
             | Some(
                 OpeningFrame::Search { .. }
@@ -482,7 +475,7 @@ impl Liar {
                 | OpeningFrame::Images
                 | OpeningFrame::WrongBytesNotice(_),
             ) => {}
-            Some(OpeningFrame::Why(_) | OpeningFrame::CrossZoneBytes) => {}
+            Some(OpeningFrame::Why(_)) => {}
             Some(OpeningFrame::Call(call)) => {
                 stream
                     .send(&self.member.node.peer_requests.call(peer, call).await)
@@ -494,7 +487,6 @@ impl Liar {
                     task,
                     geometry: Some(self.geometry),
                     have,
-                    home: None,
                 };
                 let (mut sender, mut receiver) = stream.split();
                 sender.send(&SessionFrame::Offer(ours)).await?;
@@ -506,21 +498,20 @@ impl Liar {
             }
             Some(OpeningFrame::RequestTurn { .. }) => {
                 // Grant every turn immediately.
-                let sends_batches =
-                    self.vouches() || self.manner == LiarBehaviour::WrongLaterInBatch;
                 stream
                     .send(&TurnReply::Turn {
-                        ticket: if sends_batches { u64::MAX } else { 0 },
-                        suggested: Added::default(),
+                        ticket: 0,
+                        suggested: None,
                     })
                     .await?;
                 stream.receive::<TurnReply>().await?;
             }
-            Some(OpeningFrame::Piece { task, piece, .. }) => {
-                self.send_pieces(stream, remote, task, batch::single(piece))
-                    .await?;
-            }
-            Some(OpeningFrame::Batch { task, pieces, .. }) => {
+            Some(OpeningFrame::Batch {
+                task, mut pieces, ..
+            }) => {
+                if !self.vouches() && self.manner != LiarBehaviour::WrongLaterInBatch {
+                    pieces.count = 1;
+                }
                 self.send_pieces(stream, remote, task, pieces).await?;
             }
         }
@@ -566,7 +557,7 @@ impl Liar {
             let reply = PieceReply::Piece {
                 proof: vouched.unwrap_or(proof),
                 length,
-                shortcuts: Added(shortcuts),
+                shortcuts: shortcuts.unwrap_or_default(),
             };
             stream.send_with_bytes(&reply, Bytes::from(sent)).await?;
         }

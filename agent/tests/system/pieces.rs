@@ -5,7 +5,7 @@ use darter_sha256::Midstates;
 use darter_swarm::identity::verify_proof_signature;
 use darter_swarm::voucher::PieceClaim;
 use darter_swarm::wire::{OpeningFrame, PieceReply};
-use darter_tracker::{Added, Digest, PieceDigest, PieceIndex, PieceRange, TaskId};
+use darter_tracker::{Digest, PieceDigest, PieceIndex, PieceRange, TaskId};
 
 use crate::member::{Liar, LiarBehaviour, TestMember, hear, keys, ticket};
 use crate::stage::{KIB, MIB, Stage, StagePlan, pieces};
@@ -98,7 +98,7 @@ async fn a_batch_ends_at_its_limit_or_with_the_blob() {
                 task,
                 pieces,
                 ticket,
-                midstates: Added(asks.then_some(true)),
+                midstates: asks,
             })
             .await
             .unwrap();
@@ -109,7 +109,7 @@ async fn a_batch_ends_at_its_limit_or_with_the_blob() {
             shortcuts,
         }) = hear(&mut stream).await
         {
-            assert_eq!(shortcuts.0.is_some(), asks);
+            assert!(asks || shortcuts.midstates.is_none());
             let bytes = stream.receive_bytes(length as usize).await.unwrap();
             assert!(bytes == blob.read(cut[first.0 as usize + came].clone()));
             assert_eq!(proof.digest, PieceDigest::of(&bytes));
@@ -143,7 +143,7 @@ async fn one_signature_covers_a_batch_and_travels_on_with_it() {
             task,
             pieces,
             ticket: ticket(&mut line).await.unwrap(),
-            midstates: Added(Some(true)),
+            midstates: true,
         };
         let mut stream = member.transport.open_for_piece(agent).await.unwrap();
         stream.send_last(&open).await.unwrap();
@@ -159,7 +159,6 @@ async fn one_signature_covers_a_batch_and_travels_on_with_it() {
                 panic!("no {piece:?}");
             };
             let bytes = stream.receive_bytes(length as usize).await;
-            let shortcuts = shortcuts.0.unwrap();
             let states = shortcuts
                 .midstates
                 .and_then(|it| Midstates::from_start_states(&it, &bytes.unwrap()));

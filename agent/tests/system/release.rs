@@ -1,24 +1,15 @@
-//! All release artefacts carry one version and commit, and the image works with older manifests.
+//! All release artefacts carry one version and commit.
 
-use std::fs;
-use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, symlink};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use clap::{CommandFactory as _, Parser as _};
+use clap::CommandFactory as _;
 use darter_agent::cli::Args;
-use serde_json::Value;
 
-use crate::deploy::{documents, kustomizations, strings, text};
+use crate::deploy::{documents, kustomizations, text};
 use crate::stage::{command, program};
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");
-
-/// The workloads of earlier releases, unchanged.
-const RELEASED: [&str; 2] = ["7d49ef7.yaml", "2c327da.yaml"];
-
-/// The agent's user ID in all of them.
-const USER: u32 = 65532;
 
 fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("..")
@@ -112,76 +103,4 @@ fn installed_artifacts_have_the_program_version() {
             "{file} has no {named}"
         );
     }
-}
-
-/// Pods keep working for a user who only bumps the image tag.
-#[test]
-fn the_image_does_what_released_manifests_ask_for() {
-    let folder = root().join("agent/tests/system/release");
-    let mut prepared = 0;
-    for workload in RELEASED
-        .iter()
-        .flat_map(|file| documents(&folder.join(file)))
-    {
-        let pod = &workload["spec"]["template"]["spec"];
-        for container in pod["initContainers"].as_array().into_iter().flatten() {
-            prepare(container);
-            prepared += 1;
-        }
-        for container in pod["containers"].as_array().unwrap() {
-            assert!(container["command"].is_null(), "the image's own program");
-            let args = strings(container, "args");
-            assert!(
-                Args::try_parse_from(["darter"].iter().chain(&args)).is_ok(),
-                "darter {args:?}"
-            );
-        }
-    }
-    assert_eq!(prepared, 2);
-}
-
-/// Runs an init container and checks that it hands the cache directory to the agent's user.
-fn prepare(container: &Value) {
-    let top = tempfile::tempdir().unwrap();
-    let cache = top.path().join("cache");
-    fs::create_dir(&cache).unwrap();
-    let us = fs::metadata(&cache).unwrap();
-    // Only root can change a file's owner.
-    let (uid, gid) = if us.uid() == 0 {
-        (USER, USER)
-    } else {
-        (us.uid(), us.gid())
-    };
-    let entry = strings(container, "command");
-    let name = entry.first().copied().unwrap_or("darter");
-    if name != "darter" {
-        let link = format!("ln -s darter /image/usr/bin/{name} ");
-        assert!(
-            text(&root().join("deploy/image/Dockerfile")).contains(&link),
-            "the image has no {name}"
-        );
-    }
-    let called = top.path().join(name);
-    symlink(program(), &called).unwrap();
-    let mut run = command(&called).into_std();
-    for word in entry
-        .iter()
-        .skip(1)
-        .copied()
-        .chain(strings(container, "args"))
-    {
-        run.arg(match word {
-            "65532" => uid.to_string(),
-            "65532:65532" => format!("{uid}:{gid}"),
-            "/var/lib/darter" => cache.display().to_string(),
-            other => other.to_owned(),
-        });
-    }
-    output(&mut run);
-    let now = fs::metadata(&cache).unwrap();
-    assert_eq!(
-        (now.uid(), now.gid(), now.permissions().mode() & 0o7777),
-        (uid, gid, 0o700),
-        "{run:?}"
-    );
 }

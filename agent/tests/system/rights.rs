@@ -566,16 +566,15 @@ impl Eavesdropper {
                                     task,
                                     geometry,
                                     have: None,
-                                    home: None,
                                 }))
                                 .await?;
                             while let Some(frame) = receiver.receive::<SessionFrame>().await? {
                                 note(&log, &frame);
                             }
                         }
-                        OpeningFrame::RequestTurn { .. }
-                        | OpeningFrame::Piece { .. }
-                        | OpeningFrame::Batch { .. } => stream.send(&TurnReply::NotCached).await?,
+                        OpeningFrame::RequestTurn { .. } | OpeningFrame::Batch { .. } => {
+                            stream.send(&TurnReply::NotCached).await?
+                        }
                         OpeningFrame::Search { .. }
                         | OpeningFrame::RequestNodeReport
                         | OpeningFrame::Note(..)
@@ -584,7 +583,7 @@ impl Eavesdropper {
                         | OpeningFrame::RequestMemberName
                         | OpeningFrame::Images
                         | OpeningFrame::WrongBytesNotice(_) => {}
-                        OpeningFrame::Why(_) | OpeningFrame::CrossZoneBytes => {}
+                        OpeningFrame::Why(_) => {}
                     }
                     Ok(())
                 }

@@ -18,8 +18,7 @@ use darter_tools::demo::image::DemoBlob;
 use darter_tracker::conformance::{self, Subjects};
 use darter_tracker::memory::MemoryCluster;
 use darter_tracker::{
-    Added, NodeId, PieceSizeRule, RegisterRequest, ReportPieceRequest, TaskId, Tracker as _,
-    TrackerError,
+    NodeId, PieceSizeRule, RegisterRequest, ReportPieceRequest, TaskId, Tracker as _, TrackerError,
 };
 use darter_transport::TransportMode;
 use futures_util::TryStreamExt as _;
@@ -71,7 +70,6 @@ impl TrackerNode {
         let responders = Responders {
             images: Box::new(|_, _| Box::pin(async { Ok(()) })),
             report: Box::new(Default::default),
-            cross_zone_bytes: Box::new(|| 0),
             hold: Box::new(|_| Box::pin(std::future::pending())),
             why: Box::new(|_| Box::pin(std::future::pending())),
         };
@@ -185,7 +183,7 @@ async fn whole_pulls_run_on_the_memory_tracker() {
             lease: None,
             pieces: Vec::new(),
             release: false,
-            pause: Added::default(),
+            pause: None,
         });
         let reply = node.member.answer(asker, call).await;
         assert_eq!(reply, Reply::Failed(TrackerError::NotRegistered { task }));

@@ -15,14 +15,8 @@ use super::types::{DaemonSet, DaemonSetStatus};
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Waits until a DaemonSet in the namespace of this process's own pod is ready on all its nodes,
-/// then deletes it. Returns at once if the DaemonSet does not exist. Any other failure is retried,
-/// without a time limit.
-pub async fn finish(name: &str) {
-    finish_and_count(name).await;
-}
-
-/// Like [`finish`], but returns the number of nodes on which the DaemonSet was ready, or 0 if the
-/// DaemonSet does not exist.
+/// then deletes it. Returns the number of those nodes, or 0 at once if the DaemonSet does not exist.
+/// Any other failure is retried, without a time limit.
 pub async fn finish_and_count(name: &str) -> u32 {
     loop {
         match timeout(RESPONSE_TIMEOUT, delete_if_complete(name))

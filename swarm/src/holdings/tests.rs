@@ -83,7 +83,6 @@ fn invalid_events_change_nothing() {
             }
         )));
     }
-    assert!(!holdings.apply(&event(1, 1, 1, EventBody::Recover { task: None })));
     assert_eq!(view(&holdings), []);
 }
 

@@ -312,18 +312,6 @@ impl Leases {
         }
     }
 
-    /// Reduces the outstanding pieces of a new lease to `pieces`, for a fetcher that skips the gaps
-    /// between the ranges that it wants (`scatter`).
-    pub fn narrow(&mut self, id: LeaseId, pieces: impl Iterator<Item = PieceIndex>) {
-        if let Some(lease) = self.active.get_mut(&id) {
-            let blob_piece_count = lease.outstanding.pieces();
-            lease.outstanding = Bitmap::new(blob_piece_count);
-            for piece in pieces {
-                lease.outstanding.insert(piece);
-            }
-        }
-    }
-
     /// Leases `pieces` to `node`, which is already fetching them, under another home's lease or
     /// without one.
     pub fn grant_for_run_in_progress(

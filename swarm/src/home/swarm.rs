@@ -6,8 +6,7 @@
 //!
 //! A *complaint* is a member's report that a peer has failed to deliver to it. A *holder* of a
 //! piece is a member that has it. A *sign of life* is any packet or call from a member. A *banned*
-//! member is one that the home names to nobody, because of the complaints against it. A `Mark` is a
-//! flag that a member encodes in a request's list of pieces.
+//! member is one that the home names to nobody, because of the complaints against it.
 
 mod blame;
 mod bridge;
@@ -23,9 +22,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use darter_tracker::{
-    Added, Bitmap, Geometry, Lease, LeaseId, LeaseState, Mark, NodeId, PieceIndex, PieceRange,
-    PullPieceRequest, PullPieceResponse, RegisterRequest, RegisterResponse, ReportPieceRequest,
-    ReportPieceResponse, TaskId, TrackerError,
+    Bitmap, Geometry, Lease, LeaseId, LeaseState, NodeId, PieceIndex, PieceRange, PullPieceRequest,
+    PullPieceResponse, RegisterRequest, RegisterResponse, ReportPieceRequest, ReportPieceResponse,
+    TaskId, TrackerError,
 };
 use rand::{Rng, RngExt as _};
 
@@ -35,10 +34,9 @@ use self::zones::{RequestWithZone, Zones};
 use super::introductions::{Introductions, Zone};
 use super::lease::Leases;
 use super::pause::Pauses;
-use crate::task::upstream_trial;
+use crate::times;
 use crate::tuning::{PIECES_SERVED_AHEAD_MAX, Tuning};
 use crate::wire::Holder;
-use crate::{scatter, times};
 
 /// Limit on members per task. It exceeds any supported cluster size.
 pub const MEMBERS_MAX: usize = 16_384;
@@ -98,8 +96,7 @@ struct MemberState {
     sent_to_other_zone_at: Option<Instant>,
     /// Whether the member has been told that another zone pulls the task.
     knows_of_other_zones: bool,
-    /// Whether the member's last PullPiece asked for only some pieces (`Mark::Only`), or said that
-    /// the registry may allow it just one more request (`Mark::Last`).
+    /// Whether the member's last PullPiece was a partial read or a final request.
     might_not_pull_all_pieces: bool,
     /// The member's pieces. `None` if it has none or the piece layout is unknown.
     have: Option<Bitmap>,
@@ -272,7 +269,7 @@ impl Swarm {
             geometry: self.geometry,
             neighbours: self.introduce(from, now, rng),
             advertise: self.choose_advertiser(from),
-            leases: self.lease_runs_in_progress(from, &request.runs, last_lease_id, now),
+            leases: self.lease_runs_in_progress(from, &request, last_lease_id, now),
         })
     }
 
@@ -281,13 +278,13 @@ impl Swarm {
     fn lease_runs_in_progress(
         &mut self,
         node: NodeId,
-        runs: &[PieceRange],
+        request: &RegisterRequest,
         last_lease_id: &mut u64,
         now: Instant,
     ) -> Vec<Lease> {
+        let runs = &request.runs;
         let piece_count = self.holder_counts.len() as u32;
-        // `Mark::Whole` says that the registry serves the blob only in a single response.
-        if Mark::Whole.is_on(runs) {
+        if request.is_rangeless {
             return self
                 .lease_for_rangeless_upstream(node, runs, last_lease_id, now)
                 .into_iter()
@@ -356,7 +353,7 @@ impl Swarm {
         let hidden_members = self.members_hidden_from(from, now);
         if let Some(member) = self.members.get_mut(&from) {
             member.might_not_pull_all_pieces =
-                Mark::Only.is_on(&request.lacking) || Mark::Last.is_on(&request.lacking);
+                request.options.is_partial_read || request.options.is_final_request;
         }
         // This pairs the request with the set of pieces that the caller can get within its zone.
         // The result is `None` if all members of the task share a zone.
@@ -386,12 +383,10 @@ impl Swarm {
         let has_source_for_urgent_piece = request
             .urgent
             .is_none_or(|piece| sources.iter().any(|source| source.pieces.contains(piece)));
-        // `Added` wraps the `Option` of a field that the messages of earlier releases lack.
-        let Added(caller_registry) = request.registry;
-        let pause = self.pauses.remaining(caller_registry, now);
+        let pause = self.pauses.remaining(request.registry, now);
         let may_fetch = request.can_fetch && pause.is_none();
         let mut trial_run = None;
-        if may_fetch && let Some(run) = upstream_trial::requested_run(&request.lacking) {
+        if may_fetch && let Some(run) = request.trial_run() {
             trial_run = self.allow_upstream_trial(from, run, now);
         }
         // The urgent piece is the one that the caller's reader waits for. If it has no holder, the
@@ -419,11 +414,6 @@ impl Swarm {
                 geometry.pieces(),
                 now,
             );
-            // A member that fetches many short ranges with one request skips the gaps between them.
-            if let Some(runs) = scatter::runs_if_scattered(&request.lacking) {
-                self.leases
-                    .narrow(lease.id, scatter::leased_pieces(pieces, runs));
-            }
             return Ok(PullPieceResponse::Lease(lease));
         }
         if let Some(request_with_zone) = &request_with_zone {
@@ -447,7 +437,7 @@ impl Swarm {
         Ok(PullPieceResponse::Wait {
             retry_after,
             neighbours,
-            paused: Added(pause),
+            paused: pause,
         })
     }
 
@@ -462,7 +452,7 @@ impl Swarm {
         self.last_used = now;
         self.leases.expire(now);
         self.mark_alive(from, now);
-        let Added(pause) = request.pause;
+        let pause = request.pause;
         // This also renews the lease. The result is `None` if the report names no lease.
         let is_lease_valid = request
             .lease

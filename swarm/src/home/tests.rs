@@ -10,8 +10,8 @@ mod zones;
 use super::*;
 use crate::home::lease::SOLE_DOWNLOADER_RUNS_MAX;
 use darter_tracker::{
-    Added, Bitmap, Digest, ErrorKind, Geometry, Lease, LeaseState, Mark, Pause, PieceIndex,
-    PieceRange, PieceSize, UpstreamKey,
+    Bitmap, Digest, ErrorKind, Geometry, Lease, LeaseState, Pause, PieceIndex, PieceRange,
+    PieceSize, PullOptions, UpstreamKey,
 };
 
 fn node(byte: u8) -> NodeId {
@@ -85,7 +85,8 @@ impl HomeRig {
             }],
             urgent: urgent.map(PieceIndex),
             can_fetch,
-            registry: Added::default(),
+            registry: None,
+            options: PullOptions::default(),
         };
         self.home
             .pull_piece(node(byte), &request, self.now)
@@ -115,7 +116,7 @@ impl HomeRig {
             lease: lease.map(|lease| lease.id),
             pieces,
             release: false,
-            pause: Added::default(),
+            pause: None,
         };
         self.home
             .report_piece(node(byte), &request, self.now)
@@ -150,7 +151,8 @@ fn every_piece_is_leased_once_in_few_requests() {
                 lacking: vec![],
                 urgent: None,
                 can_fetch: true,
-                registry: Added::default(),
+                registry: None,
+                options: PullOptions::default(),
             };
             if let PullPieceResponse::Lease(lease) =
                 rig.home.pull_piece(node(byte), &lacking, rig.now).unwrap()
@@ -494,7 +496,8 @@ fn a_home_of_a_thousand_answers_in_time() {
         }],
         urgent: None,
         can_fetch: true,
-        registry: Added::default(),
+        registry: None,
+        options: PullOptions::default(),
     };
     let begun = Instant::now();
     for _ in 0..20 {
@@ -576,7 +579,8 @@ fn a_report_is_capped_at_the_piece_count() {
         lacking: vec![run(piece, 1)],
         urgent: None,
         can_fetch: false,
-        registry: Added::default(),
+        registry: None,
+        options: PullOptions::default(),
     };
     for (repeated, is_named) in [(255, true), (256, false)] {
         let piece = 200 + u32::from(is_named);
@@ -587,7 +591,7 @@ fn a_report_is_capped_at_the_piece_count() {
             lease: None,
             pieces,
             release: false,
-            pause: Added::default(),
+            pause: None,
         };
         rig.home.report_piece(node(1), &request, rig.now).unwrap();
         let answer = rig
@@ -648,20 +652,22 @@ fn a_partial_read_leases_only_its_parts() {
     rig.register(1);
     rig.register(2);
     let mut pull = |byte: u8, first: u32, count: u32| {
-        let mut lacking = vec![PieceRange {
+        let lacking = vec![PieceRange {
             first: PieceIndex(first),
             count,
         }];
-        Mark::Only.put(&mut lacking);
         let urgent = Some(PieceIndex(first));
-        let registry = Added::default();
         let request = PullPieceRequest {
             task: task(),
             have: None,
             lacking,
             urgent,
             can_fetch: true,
-            registry,
+            registry: None,
+            options: PullOptions {
+                is_partial_read: true,
+                ..PullOptions::default()
+            },
         };
         match rig.home.pull_piece(node(byte), &request, rig.now).unwrap() {
             PullPieceResponse::Lease(lease) => Some((lease.pieces.first.0, lease.pieces.count)),

@@ -5,10 +5,10 @@
 //! encodings are dropped rather than forwarded, since their signature cannot be checked.
 //!
 //! A *register* is a value that each newer event overwrites. The member that publishes an event is
-//! its *author*. Each author has three registers per task: `Holding` (which the events Start,
-//! Progress and Remove write), `Length` and `Recover`. An event's *version* is its (epoch,
-//! sequence), and the highest wins. An event that is not newer than its register's version is
-//! dropped before the costly signature check.
+//! its *author*. Each author has two registers per task: `Holding` (which the events Start,
+//! Progress and Remove write) and `Length`. An event's *version* is its (epoch, sequence), and the
+//! highest wins. An event that is not newer than its register's version is dropped before the
+//! costly signature check.
 
 use std::convert::Infallible;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -36,8 +36,7 @@ const FORMAT_BYTE: u8 = 1;
 pub(super) struct EventSubject {
     author: NodeId,
     kind: RegisterKind,
-    /// `None` is for a `Recover` event that concerns all tasks.
-    task: Option<TaskId>,
+    task: TaskId,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -46,9 +45,6 @@ enum RegisterKind {
     Holding,
     /// The task's length and piece size.
     Length,
-    /// The request that holders announce their tasks again, from an author that has lost its state
-    /// or is a new home. Only members of earlier releases send it.
-    Recover,
 }
 
 impl EventSubject {
@@ -56,9 +52,8 @@ impl EventSubject {
         let (kind, task) = match event.body {
             EventBody::Start { task }
             | EventBody::Progress { task, .. }
-            | EventBody::Remove { task } => (RegisterKind::Holding, Some(task)),
-            EventBody::Length { task, .. } => (RegisterKind::Length, Some(task)),
-            EventBody::Recover { task } => (RegisterKind::Recover, task),
+            | EventBody::Remove { task } => (RegisterKind::Holding, task),
+            EventBody::Length { task, .. } => (RegisterKind::Length, task),
         };
         Self {
             author: event.author,
@@ -281,8 +276,8 @@ mod tests {
         let node = NodeKey::new(&keys, &[2; 32], EPOCH).unwrap();
         let (mut relay, accepted) = relay(&keys);
         accepted.set_congested(true);
-        let bytes =
-            encode(&node.sign_event(event(&node, 1, EventBody::Recover { task: None }))).unwrap();
+        let task = TaskId::blob(darter_tracker::Digest::Sha256([7; 32]));
+        let bytes = encode(&node.sign_event(event(&node, 1, EventBody::Start { task }))).unwrap();
         assert!(!forwards(&mut relay, &bytes));
         assert_eq!(drain_and_count(&accepted), 1);
     }

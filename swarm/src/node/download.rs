@@ -39,8 +39,6 @@ impl Node {
                 have: stored
                     .map(|blob| blob.stored_pieces)
                     .filter(|have| !have.is_empty()),
-                // Receivers ignore this field. It stays for the wire format.
-                home: None,
             });
         };
         self.record_member_responded(from);
@@ -142,14 +140,7 @@ impl Node {
         let response = if let Some(first) = chosen_piece {
             // The batch may grow by as many pieces as fit within the limit on bytes in flight.
             let extra_pieces = (self.download_slots.free_bytes() / u64::from(piece_bytes)) as u32;
-            // Some earlier releases send only one piece per turn. The number in the ticket, which
-            // identifies the turn, also shows whether the peer can send more.
-            let piece_count_max = if ticket.allows_batch() {
-                1 + extra_pieces
-            } else {
-                1
-            };
-            let pieces = downloader.extend_to_batch(from, first, piece_count_max, now);
+            let pieces = downloader.extend_to_batch(from, first, 1 + extra_pieces, now);
             let batch_bytes = pieces.count * piece_bytes;
             // The slot was taken for the first piece only.
             let extra_bytes_in_flight = batch_bytes - piece_bytes;

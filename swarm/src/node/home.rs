@@ -13,7 +13,7 @@
 
 use std::time::Instant;
 
-use darter_tracker::{Added, Geometry, NodeId, PullPieceResponse, TaskId};
+use darter_tracker::{Geometry, NodeId, PullPieceResponse, TaskId};
 
 use super::Node;
 use super::home_role::{DelayedCall, HomeRole};
@@ -192,11 +192,11 @@ impl Node {
         // A member that got no lease because of a search is told to call again after one
         // millisecond per member of the swarm. The search may end at any moment, and this delay
         // still bounds the rate of calls. While the upstream is paused, the reply keeps its own
-        // delay: `paused: Added(None)` matches only a reply without a pause.
+        // delay.
         if let Some(swarm) = task_awaiting_search.and_then(|task| home.swarm(&task))
             && let Reply::PullPiece(PullPieceResponse::Wait {
                 retry_after,
-                paused: Added(None),
+                paused: None,
                 ..
             }) = &mut reply
         {

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Instant;
 
 use darter_tracker::{
-    Added, Bitmap, Geometry, NodeId, PieceIndex, PieceRange, RegisterRequest, ReportPieceRequest,
+    Bitmap, Geometry, NodeId, PieceIndex, PieceRange, RegisterRequest, ReportPieceRequest,
     ServiceDownRequest, TaskId, UpstreamKey,
 };
 
@@ -40,8 +40,6 @@ pub struct PullStart {
     /// Whether to use only the upstream, because the blob has failed its digest check in an earlier
     /// pull.
     pub avoids_peers: bool,
-    /// Whether the pull is [scattered](crate::scatter).
-    pub is_scattered: bool,
     /// The length in bytes of the whole file, if the task is one of that file's parts.
     pub parent_file_length: Option<u64>,
     /// The pull's upstream. The pulls of one upstream share a limit on their runs.
@@ -63,7 +61,6 @@ impl PullStart {
             have,
             wanted_pieces: None,
             avoids_peers: false,
-            is_scattered: false,
             parent_file_length: None,
             upstream: UpstreamKey::default(),
             // This key only has to differ from `upstream`.
@@ -157,7 +154,6 @@ impl Node {
             now,
         );
         downloader.set_tuning(self.tuning);
-        downloader.set_scattered(start.is_scattered);
         if let Some(length) = start.parent_file_length {
             downloader.set_whole_file_length(length);
         }
@@ -274,9 +270,7 @@ impl Node {
                 pieces,
                 // There is no lease to release.
                 release: false,
-                // `Added` is an optional field of a message. It stays unset, so the home does not
-                // pause the upstream.
-                pause: Added::default(),
+                pause: None,
             };
             (home, Call::ReportPiece(request))
         } else {

@@ -145,7 +145,6 @@ impl NodeBench {
             task: task(number),
             geometry: Some(geometry()),
             have: Some(Bitmap::full(PIECES)),
-            home: None,
         };
         self.node
             .handle_session_offer(member(peer), offer, &self.view, self.now)

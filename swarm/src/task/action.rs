@@ -84,10 +84,6 @@ pub enum Action {
     },
     /// Send a range request to the upstream, but read its body only as [`Action::ReadBatch`] asks.
     /// Call `handle_upstream_pieces` for the stored pieces, or `handle_upstream_failed`.
-    ///
-    /// The run of a scattered pull may consist of many short ranges, which the downloader's
-    /// `ranges_of_scattered_run` then returns. Request only those, and read the body without
-    /// waiting for `ReadBatch`.
     StartRun {
         /// The new run.
         run: RunId,

@@ -10,8 +10,7 @@
 //! the pieces that this node lacks, or for a lease. A *report* in this module is a `ReportPiece`
 //! call, which tells the home about new pieces, and renews or releases a lease. A *sign of life* is
 //! any packet from the home. A run is *open* while it counts towards the limits on concurrent runs.
-//! It stops counting shortly before it ends, so that the next run can start without a gap. A
-//! scattered run never counts.
+//! It stops counting shortly before it ends, so that the next run can start without a gap.
 
 mod calls;
 
@@ -19,7 +18,7 @@ use std::collections::BTreeMap;
 use std::time::Instant;
 
 use darter_tracker::{
-    Added, Bitmap, Mark, NodeId, PieceIndex, PieceRange, PullPieceRequest, RegisterRequest,
+    Bitmap, NodeId, PieceIndex, PieceRange, PullOptions, PullPieceRequest, RegisterRequest,
     ReportPieceRequest, TrackerError,
 };
 
@@ -30,7 +29,7 @@ use super::{Downloader, WaitingReader};
 use crate::backoff::backoff;
 use crate::concurrency::{UpstreamAdvice, UpstreamSample};
 use crate::silence::SilenceEstimator;
-use crate::{batch, run_length, scatter, times};
+use crate::{batch, times};
 
 /// Limit on the total size of the batches that a node's runs from one upstream are reading. A
 /// *batch* here is the consecutive pieces that a run reads and stores together. Each run holds its
@@ -488,6 +487,7 @@ impl Downloader {
                 moved: self.link.has_ever_registered
                     || self.link.ranked_homes.first() != Some(&home),
                 runs: self.runs_to_register(),
+                is_rangeless: self.is_rangeless(),
             };
             if self.link.home() == Some(home) {
                 // The Register lists all stored pieces, so none is left to report.
@@ -528,9 +528,8 @@ impl Downloader {
             lease,
             pieces,
             release: releases_lease,
-            // This asks the home to pause all members' requests to the upstream. `Added` wraps a
-            // field that earlier releases lack.
-            pause: Added(pause),
+            // This asks the home to pause all members' requests to the upstream.
+            pause,
         };
         self.actions
             .push_back(Action::CallReportPiece { home, request });
@@ -629,10 +628,14 @@ impl Downloader {
             return;
         }
         // An upstream trial that is due takes the place of the usual call.
-        if let Some(lacking) = self.request_trial(now) {
+        if let Some(run) = self.request_trial(now) {
+            let options = PullOptions {
+                is_trial: true,
+                ..PullOptions::default()
+            };
             let urgent = None;
             let can_fetch = true;
-            return self.send_pull_piece(home, lacking, urgent, can_fetch, now);
+            return self.send_pull_piece(home, vec![run], options, urgent, can_fetch, now);
         }
         // A piece for which a reader has waited at least `SILENCE` is *urgent*. The home is then
         // asked once per `PULSE`, regardless of the schedule.
@@ -729,40 +732,23 @@ impl Downloader {
                 },
             );
         }
-        // Options for which the call has no field are sent as *marks*, which are empty ranges in
-        // `lacking`. `scatter::prepend_flag` asks for one lease for all of the ranges, as a
-        // *scattered* pull needs, whose readers want many short ones.
-        // `run_length::append_min_length_request` asks for a lease of at least the given number of
-        // pieces. `Mark::Only` says that the listed pieces are all that this node wants.
-        if self.is_scattered {
-            lacking.truncate(scatter::RUNS_MAX);
-            self.link
-                .pull_piece_calls
-                .scattered_runs
-                .clone_from(&lacking);
-            scatter::prepend_flag(&mut lacking);
-        } else {
-            lacking.truncate(PullPieceRequest::LACKING_MAX);
-            // An upstream that rate-limits this node gets one run at a time. No bytes then arrive
-            // while the node waits for each response to begin, so it asks for longer runs.
-            let UpstreamAdvice {
-                desired_run_bytes,
-                is_limited_to_one_run,
-            } = self.upstream_runs.advice;
-            let run_bytes = desired_run_bytes * if is_limited_to_one_run { 4 } else { 1 };
-            let run_piece_count = run_bytes / u64::from(self.geometry.piece_size().bytes());
-            run_length::append_min_length_request(&mut lacking, run_piece_count as u32);
-        }
-        if is_partial {
-            Mark::Only.put(&mut lacking);
-        } else if self.readers.window_piece_count.is_some() {
-            // A *window* limits how far a pull fetches ahead of its readers, which normally makes
-            // the pull a partial read. That limit is lifted while the upstream ignores ranges or
-            // may refuse a later request. The next request to the upstream may then be the last, so
-            // `Mark::Last` asks for a lease that covers as much as one response can.
-            Mark::Last.put(&mut lacking);
-        }
-        self.send_pull_piece(home, lacking, urgent, can_fetch, now);
+        lacking.truncate(PullPieceRequest::LACKING_MAX);
+        // An upstream that rate-limits this node gets one run at a time. No bytes then arrive while
+        // the node waits for each response to begin, so it asks for longer runs.
+        let UpstreamAdvice {
+            desired_run_bytes,
+            is_limited_to_one_run,
+        } = self.upstream_runs.advice;
+        let run_bytes = desired_run_bytes * if is_limited_to_one_run { 4 } else { 1 };
+        let options = PullOptions {
+            is_partial_read: is_partial,
+            // A window normally makes the pull a partial read. It is lifted while the upstream
+            // ignores ranges or may refuse a later request.
+            is_final_request: !is_partial && self.readers.window_piece_count.is_some(),
+            is_trial: false,
+            piece_count_min: (run_bytes / u64::from(self.geometry.piece_size().bytes())) as u32,
+        };
+        self.send_pull_piece(home, lacking, options, urgent, can_fetch, now);
     }
 
     fn stored_pieces_if_any(&self) -> Option<Bitmap> {
@@ -774,6 +760,7 @@ impl Downloader {
         &mut self,
         home: NodeId,
         lacking: Vec<PieceRange>,
+        options: PullOptions,
         urgent: Option<PieceIndex>,
         can_fetch: bool,
         now: Instant,
@@ -789,7 +776,8 @@ impl Downloader {
             urgent,
             can_fetch,
             // The crate `exchange` fills in the `UpstreamKey` whose pauses apply to this pull.
-            registry: Added::default(),
+            registry: None,
+            options,
         };
         self.actions
             .push_back(Action::CallPullPiece { home, request });

@@ -5,11 +5,11 @@
 //! member. If a member with a lease finds that the upstream ignores ranges, it sends the home
 //! another `Register` call, which ends that lease. Every `Register` call lists the runs that the
 //! home should lease to the caller. To request a lease for the whole blob, the member lists one run
-//! of all pieces, and puts the flag [`Mark::Whole`] on the list.
+//! of all pieces, and sets `RegisterRequest::is_rangeless`.
 
 use std::time::Instant;
 
-use darter_tracker::{Lease, Mark, PieceIndex, PieceRange};
+use darter_tracker::{Lease, PieceIndex, PieceRange};
 
 use super::Downloader;
 
@@ -48,14 +48,15 @@ impl Downloader {
             first: PieceIndex(0),
             count: self.geometry.pieces(),
         };
-        let mut runs = if self.upstream_runs.wants_whole_lease {
+        if self.upstream_runs.wants_whole_lease {
             vec![all_pieces]
         } else {
             self.upstream_runs.outstanding_ranges()
-        };
-        if self.upstream_runs.wants_whole_lease || self.upstream_runs.has_whole_blob_run() {
-            Mark::Whole.put(&mut runs);
         }
-        runs
+    }
+
+    /// Whether this node reads the whole blob in one response, or wants to.
+    pub(super) fn is_rangeless(&self) -> bool {
+        self.upstream_runs.wants_whole_lease || self.upstream_runs.has_whole_blob_run()
     }
 }

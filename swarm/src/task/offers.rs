@@ -8,7 +8,7 @@ use darter_tracker::{Bitmap, ErrorKind, NodeId, PieceIndex, PieceRange, PieceSou
 use super::Downloader;
 use super::action::Action;
 use super::neighbour::{EXPORTERS_MAX, NEIGHBOURS_MAX, Neighbour};
-use crate::{import_mark, times};
+use crate::times;
 
 impl Downloader {
     /// Handles a new session with a neighbour that has `peer_pieces`. Either side may have opened
@@ -129,17 +129,16 @@ impl Downloader {
     /// lacks the piece, the home is notified and stops listing it for that piece.
     ///
     /// An *exporter*, which is a holder in another zone, gets no session. So of the exporter's
-    /// pieces, this node knows only those that the home has assigned to it for import. The home
-    /// *marks* an exporter with an extra entry in `sources`, whose range is empty.
+    /// pieces, this node knows only those that the home has assigned to it for import.
     pub(crate) fn add_holders_named_by_home(&mut self, sources: &[PieceSource], now: Instant) {
-        // A mark may also be the only entry. It then names a member of another zone that pulls the
-        // task too, and assigns no piece. Such a response has neither the holders nor the lease
-        // that this node asked for, so the node asks again at once.
-        if matches!(sources, [mark] if mark.pieces.count == 0) {
+        // An entry without pieces names a member of another zone that pulls the task too. Such a
+        // response has neither the holders nor the lease that this node asked for, so the node asks
+        // again at once.
+        if matches!(sources, [notice] if notice.pieces.count == 0) {
             self.link.pull_piece_calls.is_due_at_once = true;
         }
         for source in sources {
-            if !import_mark::is_exporter(sources, source.node) {
+            if !source.is_exporter {
                 self.open_sessions_with(&[source.node], now);
             } else if self.add_neighbour(source.node, NEIGHBOURS_MAX + EXPORTERS_MAX, now)
                 && let Some(neighbour) = self.neighbours.get_mut(&source.node)

@@ -13,9 +13,8 @@
 //! 5. The rarest piece, so that neighbours have something to exchange. Ties are broken at random,
 //!    or in reading order if all neighbours have the piece.
 //!
-//! There are two exceptions. Rule 1 gives way to a piece for which a reader has waited half the
-//! time after which this node would report its holders for not delivering it. A scattered pull
-//! takes the piece that a reader waits for, or else the lowest one.
+//! Rule 1 gives way to a piece for which a reader has waited half the
+//! time after which this node would report its holders for not delivering it.
 //!
 //! Every neighbour with a wanted piece is asked for a turn. A *download slot* is a place among the
 //! node's concurrent downloads. If a turn arrives while no slot is free, the pull declines it, and
@@ -125,10 +124,9 @@ impl Downloader {
         } else {
             1
         };
-        if !self.is_scattered
-            && self
-                .neighbours()
-                .any(|(_, offered)| is_downloading(offered))
+        if self
+            .neighbours()
+            .any(|(_, offered)| is_downloading(offered))
         {
             let remaining_pieces = self.pieces.missing_and_unrequested().count();
             let download_slot_count = self.tuning.downloads as u32;
@@ -402,13 +400,6 @@ impl Downloader {
         now: Instant,
     ) -> Option<PieceIndex> {
         let wanted = self.pieces_to_request().into_owned();
-        if self.is_scattered {
-            // The readers want many short ranges, so the pieces are small, and are worth a turn
-            // only as a batch. A batch extends upwards from its first piece, so taking the lowest
-            // piece lets the batch cover the rest of the short range that this piece is in.
-            let awaited = self.first_awaited_piece(peer, &wanted, Duration::ZERO, now);
-            return awaited.or_else(|| self.neighbours.get(&peer)?.offered_among(&wanted).next());
-        }
         // This applies only if `peer` has the whole blob and the blob has stripes. The search in
         // the peer's stripe starts at `suggested`.
         if let Some(piece) = suggested

@@ -129,7 +129,6 @@ impl UpstreamRuns {
             Run {
                 lease,
                 pieces,
-                scattered_pieces_left: None,
                 purpose: RunPurpose::Regular,
                 next_piece: pieces.first.0,
                 credited_piece_count: 0,
@@ -160,29 +159,6 @@ impl UpstreamRuns {
             run.purpose = purpose;
         }
         actions
-    }
-
-    /// Starts a *scattered* run, which fetches only `pieces` within `span`.
-    pub(super) fn start_scattered(
-        &mut self,
-        lease: Option<(NodeId, LeaseId)>,
-        span: PieceRange,
-        pieces: BTreeSet<PieceIndex>,
-        now: Instant,
-    ) -> Vec<Action> {
-        let actions = self.start(lease, span, now);
-        if let Some(run) = self.runs.get_mut(&RunId(self.last_run_id)) {
-            run.scattered_pieces_left = Some(pieces);
-            // A scattered run is read without waiting for credit.
-            run.credited_piece_count = span.count;
-        }
-        actions
-    }
-
-    /// Returns the outstanding ranges of `run`, if it is scattered.
-    pub(super) fn scattered_ranges(&self, run: RunId) -> Option<Vec<PieceRange>> {
-        let pieces = self.runs.get(&run)?.scattered_pieces_left.as_ref()?;
-        Some(PieceRange::gather(pieces.iter().copied()))
     }
 
     /// Starts a single run for the whole blob. If there is a home, [`Self::move_to_new_leases`]
@@ -311,20 +287,11 @@ impl UpstreamRuns {
         self.awaiting_upload.insert(piece, now);
         self.unshared.insert(piece);
         if let Some(state) = self.runs.get_mut(&run) {
-            if let Some(outstanding) = &mut state.scattered_pieces_left {
-                outstanding.remove(&piece);
-                state.next_piece = outstanding
-                    .first()
-                    .map_or(state.pieces.end(), |next| next.0);
-                state.credited_piece_count = state.pieces.end().saturating_sub(state.next_piece);
-            } else {
-                state.next_piece = state.next_piece.max(piece.0 + 1);
-                state.credited_piece_count = state.credited_piece_count.saturating_sub(1);
-            }
+            state.next_piece = state.next_piece.max(piece.0 + 1);
+            state.credited_piece_count = state.credited_piece_count.saturating_sub(1);
             state.has_unreported_pieces = true;
             state.last_piece_at = now;
-            // A scattered run fetches only a few of the pieces that it spans, so it shows no pace.
-            if state.next_piece >= state.pieces.end() && state.scattered_pieces_left.is_none() {
+            if state.next_piece >= state.pieces.end() {
                 // An elapsed time of zero would give an infinite pace. `REPEAT_DELAY_MIN` is used
                 // here only because it is short.
                 let elapsed = now
@@ -529,7 +496,7 @@ impl UpstreamRuns {
             .all(|since| now.saturating_duration_since(*since) < wait_max)
     }
 
-    /// The number of open runs (see `Run::counts_towards_limit`). Scattered runs do not count.
+    /// The number of open runs (see `Run::counts_towards_limit`).
     pub(super) fn open_run_count(&self) -> usize {
         self.runs
             .values()
@@ -539,8 +506,7 @@ impl UpstreamRuns {
 
     /// The rates of the runs that have pieces left, in pieces per second.
     pub(super) fn pieces_per_second_by_run(&self) -> impl Iterator<Item = f64> {
-        let is_measured =
-            |run: &&Run| run.scattered_pieces_left.is_none() && run.next_piece < run.pieces.end();
+        let is_measured = |run: &&Run| run.next_piece < run.pieces.end();
         self.runs
             .values()
             .filter(is_measured)
@@ -570,16 +536,8 @@ impl UpstreamRuns {
 
     /// The pieces that the runs will deliver.
     pub(super) fn pending_pieces(&self) -> impl Iterator<Item = PieceIndex> + '_ {
-        self.runs.values().flat_map(|run| {
-            let end = if run.scattered_pieces_left.is_some() {
-                run.next_piece
-            } else {
-                run.pieces.end()
-            };
-            (run.next_piece..end)
-                .map(PieceIndex)
-                .chain(run.scattered_pieces_left.iter().flatten().copied())
-        })
+        let runs = self.runs.values();
+        runs.flat_map(|run| (run.next_piece..run.pieces.end()).map(PieceIndex))
     }
 
     /// Whether any registry request is allowed. One run beyond the concurrency limit may exist, to

@@ -25,26 +25,6 @@ const FIRST_TRIAL_DIVISOR: u32 = 64;
 /// The factor by which a run grows after each trial that the upstream wins.
 const TRIAL_GROWTH_FACTOR: u32 = 4;
 
-/// Marks the request for a trial. A PullPiece call to the home has a list `lacking`, with the
-/// ranges of pieces that the caller lacks. To request a trial, the list ends with this flag and
-/// then the trial's run.
-///
-/// The flag is encoded as an empty range. Its `first` is not a piece, but the number that tells it
-/// from the list's other flags, such as those in [`darter_tracker::Mark`]. A home of an earlier
-/// release ignores the flag, and replies with the peers that have the run's pieces.
-const TRIAL_FLAG: PieceRange = PieceRange {
-    first: PieceIndex(4),
-    count: 0,
-};
-
-/// Returns the run that a PullPiece with this list `lacking` requests as a trial, if any.
-pub(crate) fn requested_run(lacking: &[PieceRange]) -> Option<PieceRange> {
-    match lacking {
-        [.., TRIAL_FLAG, run] => Some(*run),
-        _ => None,
-    }
-}
-
 impl Downloader {
     /// Handles the node's finding that its peers are slow, and plans a trial if one is possible.
     /// `peers_bytes_per_second` is an upper bound on the rate of all peers together.
@@ -148,9 +128,8 @@ impl Downloader {
         self.has_upstream_won_trial.take()
     }
 
-    /// If a trial is due, marks it as requested and returns the list `lacking` for the PullPiece
-    /// that requests it.
-    pub(super) fn request_trial(&mut self, now: Instant) -> Option<Vec<PieceRange>> {
+    /// If a trial is due, marks it as requested and returns its run.
+    pub(super) fn request_trial(&mut self, now: Instant) -> Option<PieceRange> {
         let TrialState::Wanted(trial) = self.trial else {
             return None;
         };
@@ -165,7 +144,7 @@ impl Downloader {
             return None;
         }
         self.trial = TrialState::Requested(trial);
-        Some(vec![TRIAL_FLAG, run])
+        Some(run)
     }
 
     /// Whether a run's pieces can also come from peers or from another run, so that its failure

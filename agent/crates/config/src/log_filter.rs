@@ -5,10 +5,6 @@
 //! The syntax is that of env_logger and `EnvFilter`. Both treat a single word that is not a level
 //! as the name of a module, and log that module at `trace`. Such a word may be a typo, so
 //! [`possible_typos`] finds it for a warning.
-//!
-//! `moved` maps the module paths of earlier releases to the current ones.
-
-mod moved;
 
 use tracing_subscriber::EnvFilter;
 
@@ -24,26 +20,10 @@ const DARTER_MODULE_PREFIX: &str = "darter";
 
 /// The *components*: names that a filter may write after `darter_agent::` although their code is in
 /// another crate, each with the module that has that code. For example, `darter_agent::pull` stands
-/// for `darter_exchange::pull`. The first match wins, so a longer path precedes its parent.
-const COMPONENTS: [(&str, &str); 18] = [
-    ("net::dial", "darter_upstream::dial"),
-    ("source::registry", "darter_upstream"),
-    ("source::peer", "darter_exchange::peer"),
-    ("source", "darter_upstream"),
-    ("net", "darter_transport"),
-    ("store", "darter_store"),
+/// for `darter_exchange::pull`.
+const COMPONENTS: [(&str, &str); 2] = [
     ("pull", "darter_exchange::pull"),
-    ("upload", "darter_exchange::upload"),
     ("gossip", "darter_exchange::gossip"),
-    ("traces", "darter_exchange::traces"),
-    ("command", "darter_exchange::command"),
-    ("admin::tunnels", "darter_common::metrics"),
-    ("config", "darter_config"),
-    ("proxy", "darter_proxy"),
-    ("clients", "darter_proxy::clients"),
-    ("get", "darter_tools::get"),
-    ("demo", "darter_tools::demo"),
-    ("client", "darter_tools::client"),
 ];
 
 /// An invalid filter.
@@ -93,7 +73,6 @@ pub fn parse(text: &str) -> Result<EnvFilter, FilterError> {
     }
     // The last directive for a module wins, so the directives that the operator has written come
     // last.
-    directives.extend(directives_for_moved_modules(&given));
     directives.extend(given);
     EnvFilter::try_new(directives.join(",")).map_err(|_| FilterError::Unreadable {
         word: text.to_owned(),
@@ -110,26 +89,6 @@ pub fn possible_typos(text: &str) -> impl Iterator<Item = &str> {
     words.filter(|word| {
         !word.contains(['=', '[']) && !word.contains("::") && parse_level(word).is_none()
     })
-}
-
-/// Returns additional directives for renamed modules. If a directive names a path from an earlier
-/// release, it is copied for the current path.
-fn directives_for_moved_modules(directives: &[String]) -> Vec<String> {
-    let mut directives: Vec<_> = directives
-        .iter()
-        .map(|directive| directive.split_at(directive.find(['[', '=']).unwrap_or(directive.len())))
-        .filter(|(module, _)| !module.is_empty())
-        .collect();
-    // A directive for a module overrides one for its parent module. Their copies may name the same
-    // path, so the copy of the more specific directive must come later.
-    directives.sort_by_key(|(module, _)| module.len());
-    let mut copies = Vec::new();
-    for (module, span_and_level) in directives {
-        for path in moved::current_paths(module) {
-            copies.push(format!("{path}{span_and_level}"));
-        }
-    }
-    copies
 }
 
 /// Normalizes one directive to the syntax of `EnvFilter`. A directive with a span, as in
@@ -325,41 +284,6 @@ mod tests {
     }
 
     #[test]
-    fn a_filter_follows_a_module_that_has_moved() {
-        for (text, expected) in [
-            ("darter_store::upkeep=debug", "darter_store::health=debug"),
-            (
-                "darter_agent::app::handover=off",
-                "darter_agent::app::hot_restart=off",
-            ),
-            (
-                "darter_store::upkeep[pull]=debug",
-                "darter_store::health[pull]=debug",
-            ),
-            (
-                "darter_swarm::task::origin::runs=debug",
-                "darter_swarm::task::upstream_runs::runs=debug",
-            ),
-            (
-                "darter_swarm::task::origin::crawl=debug",
-                "darter_swarm::task::upstream_runs::hedge=debug",
-            ),
-            ("darter_images=debug", "darter_facts::store=debug"),
-            (
-                "darter_images::memory::keys=debug",
-                "darter_facts::store::keys=debug",
-            ),
-            (
-                "darter_images::memory=off,darter_images=debug",
-                "darter_facts::store=off",
-            ),
-        ] {
-            let filter = sorted_directives(&parse(text).unwrap().to_string());
-            assert!(filter.contains(&expected.to_owned()), "{text}: {filter:?}");
-        }
-    }
-
-    #[test]
     fn component_names_map_to_modules() {
         for (text, expected) in [
             ("info,darter_agent=debug", "info,darter=debug"),
@@ -373,32 +297,16 @@ mod tests {
                 "info,darter_exchange::pull::task=debug",
             ),
             (
-                "info,darter_agent::net::dial=debug",
-                "info,darter_upstream::dial=debug",
-            ),
-            (
-                "info,darter_agent::source=debug",
-                "info,darter_upstream=debug",
-            ),
-            (
-                "info,darter_agent::source::registry::pool=debug",
-                "info,darter_upstream::pool=debug",
-            ),
-            (
-                "info,darter_agent::source::peer=debug",
-                "info,darter_exchange::peer=debug",
-            ),
-            (
-                "info,darter_agent::network=debug",
-                "info,darter_agent::network=debug",
+                "info,darter_agent::pulls=debug",
+                "info,darter_agent::pulls=debug",
             ),
             (
                 "info,darter_agent::app=debug",
                 "info,darter_agent::app=debug",
             ),
             (
-                "info,darter_agent::store[scrub]=debug",
-                "info,darter_store[scrub]=debug",
+                "info,darter_agent::gossip[scrub]=debug",
+                "info,darter_exchange::gossip[scrub]=debug",
             ),
         ] {
             assert_eq!(

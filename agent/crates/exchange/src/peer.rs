@@ -10,7 +10,7 @@ use darter_swarm::wire::{
     Call, Offer, OpeningFrame, PieceReply, Reply, SessionFrame, TurnFrame, TurnReply,
     VerificationShortcuts,
 };
-use darter_tracker::{Added, ErrorKind, PieceIndex, PieceProof, PieceRange, TaskId};
+use darter_tracker::{ErrorKind, PieceIndex, PieceProof, PieceRange, TaskId};
 use darter_transport::{
     FrameReceiver, FrameSender, NetError, Peer, PeerStream, Transport, TransportKind,
 };
@@ -126,11 +126,7 @@ pub async fn wait_for_turn(
 async fn receive_turn(mut stream: PeerStream) -> Result<OfferedTurn, PeerError> {
     loop {
         match stream.receive::<TurnReply>().await? {
-            Some(TurnReply::Turn {
-                ticket,
-                // `Added` wraps a field that earlier releases lack.
-                suggested: Added(suggested),
-            }) => {
+            Some(TurnReply::Turn { ticket, suggested }) => {
                 return Ok(OfferedTurn {
                     ticket: TurnTicket(ticket),
                     suggested_piece: suggested,
@@ -187,28 +183,11 @@ pub(crate) async fn fetch_pieces(
     let TurnTicket(ticket) = request.ticket;
     // On a processor on which `darter_sha256` is slow, midstates cost more than they save.
     let hashes_on_arrival = request.needs_sha256 && darter_sha256::is_fast_on_this_cpu();
-    // *Verification shortcuts* are midstates and vouchers. A peer whose release can send them shows
-    // that by numbering its tickets from `TurnTicket::SHORTCUTS_BASE` upwards. In
-    // `wants_midstates`, `None` asks for neither, `Some(false)` for vouchers, and `Some(true)` for
-    // both.
-    let wants_midstates = request
-        .ticket
-        .allows_verification_shortcuts()
-        .then_some(hashes_on_arrival);
-    // Earlier releases lack this field, and understand the message if it is `None`.
-    let midstates = Added(wants_midstates);
-    let opening_frame = match pieces.count {
-        1 if wants_midstates.is_none() => OpeningFrame::Piece {
-            task,
-            piece: pieces.first,
-            ticket,
-        },
-        _ => OpeningFrame::Batch {
-            task,
-            pieces,
-            ticket,
-            midstates,
-        },
+    let opening_frame = OpeningFrame::Batch {
+        task,
+        pieces,
+        ticket,
+        midstates: hashes_on_arrival,
     };
     match transport_kind {
         // With QUIC, this node closes its side of the stream only after the pieces have arrived, so
@@ -258,10 +237,10 @@ async fn receive_piece(
             Some(PieceReply::Piece {
                 proof,
                 length,
-                shortcuts: Added(shortcuts),
+                shortcuts,
             }) if length as usize == buffer.len() => {
                 stream.receive_bytes_into(buffer).await?;
-                return Ok(Some((proof, shortcuts.unwrap_or_default())));
+                return Ok(Some((proof, shortcuts)));
             }
             Some(PieceReply::Piece { .. }) => {
                 return Err(PeerError::InvalidResponse("wrong length"));

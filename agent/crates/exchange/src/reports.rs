@@ -9,7 +9,6 @@
 
 mod departures;
 
-use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, MutexGuard};
 use std::time::Duration;
@@ -17,7 +16,6 @@ use std::time::Duration;
 use darter_common::lock::lock;
 use darter_swarm::isolation::Isolation;
 use darter_swarm::wire::{NodeReport, OpeningFrame};
-use darter_tracker::NodeId;
 use darter_transport::Transport;
 use futures_util::StreamExt as _;
 use futures_util::future::join_all;
@@ -112,20 +110,6 @@ impl MemberQueries {
         };
         let requests = roster.other_members.values().copied().map(ask);
         members::ask_concurrently(requests).collect().await
-    }
-
-    /// Asks all peers how many bytes they have received from other zones. A peer is missing from
-    /// the result if it does not reply, or if its release of darter does not count those bytes.
-    pub async fn ask_cross_zone_bytes_received(&self) -> BTreeMap<NodeId, u64> {
-        let roster = self.roster.borrow().clone();
-        let ask = |member: Member| async move {
-            let request = OpeningFrame::CrossZoneBytes;
-            let reply = members::ask(&self.transport, member, request, REPLY_TIMEOUT).await;
-            Some((member.id, reply.into_reply()?))
-        };
-        let requests = roster.other_members.values().copied().map(ask);
-        let replies: Vec<_> = members::ask_concurrently(requests).collect().await;
-        replies.into_iter().flatten().collect()
     }
 
     /// Records each departure until gossip ends.

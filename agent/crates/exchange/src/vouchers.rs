@@ -119,8 +119,6 @@ impl Vouchers {
 pub(crate) struct BatchVouchers<'a> {
     cache: &'a Vouchers,
     blob: &'a Arc<Blob>,
-    /// False if the receiver runs a release of darter without vouchers, which checks every proof.
-    receiver_accepts_vouchers: bool,
     /// The last voucher that was returned. Consecutive pieces often share one, which is sent only
     /// once.
     previous: Option<Arc<Voucher>>,
@@ -129,15 +127,10 @@ pub(crate) struct BatchVouchers<'a> {
 }
 
 impl<'a> BatchVouchers<'a> {
-    pub(crate) fn new(
-        cache: &'a Vouchers,
-        blob: &'a Arc<Blob>,
-        receiver_accepts_vouchers: bool,
-    ) -> Self {
+    pub(crate) fn new(cache: &'a Vouchers, blob: &'a Arc<Blob>) -> Self {
         Self {
             cache,
             blob,
-            receiver_accepts_vouchers,
             previous: None,
             unsigned_claims: Vec::new(),
         }
@@ -180,12 +173,7 @@ impl<'a> BatchVouchers<'a> {
                 voucher = cache.by_claim.get(&claim_without_midstates);
             }
         }
-        // A receiver that accepts no vouchers would blame this node for an invalid proof, whoever
-        // has vouched for it. So for such a receiver, a cached voucher counts only if this node has
-        // signed it, and has thus checked the proof.
-        if let Some(voucher) =
-            voucher.filter(|voucher| self.receiver_accepts_vouchers || voucher.signer == own_signer)
-        {
+        if let Some(voucher) = voucher {
             let is_new = self.previous.replace(voucher.clone()).as_ref() != Some(&voucher);
             return Ok(is_new.then(|| Voucher::clone(&voucher)));
         }

@@ -15,10 +15,7 @@ use darter_tracker::{Geometry, PieceDigest, PieceIndex, PieceProof, PieceSize, S
 /// The first bytes of a journal: `darter`, and two letters for the file type.
 const MAGIC: [u8; 8] = *b"darterpj";
 
-/// Replaces [`MAGIC`] for a *sparse* blob, an incomplete one of which only some ranges are wanted.
-/// [`read_header`] treats both values alike. The purpose is to make releases up to 0.2.0, which
-/// know only [`MAGIC`], drop the blob after a downgrade. They would otherwise allocate disk space
-/// for the blob's whole length at startup.
+/// Stored journals of incomplete blobs may have this in place of [`MAGIC`], with the same meaning.
 const SPARSE_MAGIC: [u8; 8] = *b"darterps";
 
 /// Incremented with every change of the fields. A release that increments it must still decode
@@ -39,17 +36,8 @@ pub(super) const RECORD_BYTES: usize = 4 + 8 + 32 + 32 + 16 + 64 + CHECKSUM_BYTE
 
 /// Encodes the header of a journal.
 pub(super) fn encode_header(task: &TaskId, geometry: &Geometry) -> Vec<u8> {
-    encode_header_with_magic(MAGIC, task, geometry)
-}
-
-/// Like [`encode_header`], with [`SPARSE_MAGIC`].
-pub(super) fn encode_sparse_header(task: &TaskId, geometry: &Geometry) -> Vec<u8> {
-    encode_header_with_magic(SPARSE_MAGIC, task, geometry)
-}
-
-fn encode_header_with_magic(magic: [u8; 8], task: &TaskId, geometry: &Geometry) -> Vec<u8> {
     let fields = [
-        &magic[..],
+        &MAGIC[..],
         &VERSION.to_le_bytes(),
         &geometry.piece_size().bytes().to_le_bytes(),
         &geometry.length().to_le_bytes(),

@@ -179,21 +179,6 @@ impl BlobFiles {
             .get_or_init(|| space.add(&self.data));
     }
 
-    /// Records in the journal whether only some ranges of the blob are wanted. The flag matters
-    /// only after a downgrade: it makes releases up to 0.2.0 drop the blob. They would otherwise
-    /// allocate disk space for its whole length (see `journal::SPARSE_MAGIC`).
-    pub(super) fn set_journal_sparse_flag(&self, is_sparse: bool) -> io::Result<()> {
-        let header = if is_sparse {
-            journal::encode_sparse_header(&self.task, &self.geometry)
-        } else {
-            journal::encode_header(&self.task, &self.geometry)
-        };
-        if read_journal(&self.journal, journal::HEADER_BYTES as u64)? == header {
-            return Ok(());
-        }
-        self.journal.write_all_at(&header, 0)
-    }
-
     /// Truncates anything past the end of the blob.
     pub(super) fn truncate_to_blob_length(&self) -> io::Result<()> {
         if self.data_file_length()? > self.geometry.length() {

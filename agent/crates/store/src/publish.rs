@@ -57,12 +57,7 @@ pub(super) fn mark_complete_and_publish(
 /// pieces that were only in memory.
 pub(super) fn publish(blob: &Blob, files: &BlobFiles) {
     files.save_midstates();
-    // The journal's header may still say that only some ranges of the blob are wanted.
-    let is_sparse = false;
-    let synced = files
-        .set_journal_sparse_flag(is_sparse)
-        .and_then(|()| files.sync());
-    let synced = synced.inspect_err(|_| {
+    let synced = files.sync().inspect_err(|_| {
         // After a failed `fsync`, Linux does not write the affected pages again, and may drop them.
         // Earlier verifications then say nothing about the bytes on disk, so each piece is verified
         // on every read from now on. See

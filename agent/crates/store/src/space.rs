@@ -245,10 +245,6 @@ impl Store {
                     Reservation::for_stored_pieces(*blob.geometry(), state.stored_pieces());
                 state.stored_pieces().clone()
             });
-            // The sparse flag marks a blob of which only some ranges are wanted. This release does
-            // not act on the flag. It matters only after a rollback to an earlier release, so a
-            // failure is ignored.
-            let _ = files.set_journal_sparse_flag(!stored_pieces.is_full());
             files.punch_holes(stored_pieces.missing());
         }
     }
@@ -387,12 +383,10 @@ impl Blob {
             } else {
                 Ok(())
             };
-            allocated
-                .and_then(|()| files.set_journal_sparse_flag(!is_wanted_whole))
-                .map_err(|source| {
-                    let directory = self.context.directory.path();
-                    StoreError::from_write(directory, "making the files", missing_bytes, source)
-                })?;
+            allocated.map_err(|source| {
+                let directory = self.context.directory.path();
+                StoreError::from_write(directory, "making the files", missing_bytes, source)
+            })?;
             self.with_state(|state| {
                 state.reservation.grow(missing_bytes);
                 state.provisional_since = None;

@@ -43,7 +43,7 @@ function show() {
       cards.set(task, card);
     }
     card.show(pull, running.has(task));
-    const image = imageOf(nameOfPull(pull));
+    const image = imageOf(pull.name);
     if (card.element.parentElement !== image) image.append(card.element);
   }
   for (const [name, image] of images) {
@@ -53,11 +53,6 @@ function show() {
   }
   idle.hidden = now.length > 0;
   write(idle, shown.size > 0 ? "Nothing is being pulled now. These are the last layers and files, as they looked when this node had finished them." : "Nothing is being pulled. Pull an image on this node, and its pieces appear here.");
-}
-
-// An agent of an earlier release sends only the repository.
-function nameOfPull(pull) {
-  return pull.name ?? pull.what;
 }
 
 function imageOf(name) {

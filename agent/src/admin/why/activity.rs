@@ -10,9 +10,8 @@ use serde::{Deserialize, Serialize};
 
 use super::query::WhyQuery;
 use crate::admin::health::NodeHealth;
-use crate::admin::missed::MissView;
 use crate::admin::outages::OutagesView;
-use crate::admin::pull_summary::{PullSummary, pull_name};
+use crate::admin::pull_summary::PullSummary;
 use crate::admin::state::AdminState;
 use crate::admin::tasks;
 
@@ -58,8 +57,7 @@ pub(crate) struct NodeActivity {
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Miss {
-    /// The image or file. It is empty if the requests have named none, or if the record comes from
-    /// `NodeActivity::of_earlier_release`.
+    /// The image or file. It is empty if the requests have named none.
     pub(crate) name: String,
     /// Whether the clients were still served, directly from the upstream.
     #[serde(rename = "passed")]
@@ -93,40 +91,6 @@ impl NodeActivity {
         Self {
             name: node_name.to_owned(),
             ..Self::default()
-        }
-    }
-
-    /// Builds the activity of an agent of release 0.4.0 or before, which lacks `/api/v1/why`.
-    /// `pulls`, `missed` and `outages` come from other paths of that agent's admin API, and only
-    /// their records that match `query` are kept. Such an agent counts misses by host, so the
-    /// figures may include other names.
-    pub(crate) fn of_earlier_release(
-        query: &WhyQuery<'_>,
-        pulls: Vec<DownloadSummary>,
-        missed: Vec<MissView>,
-        outages: OutagesView,
-    ) -> Self {
-        let is_match = |missed: &MissView| {
-            let has_queried_name = missed.names.iter().any(|name| query.matches_name(name));
-            has_queried_name || (missed.names.is_empty() && query.names_host(&missed.host))
-        };
-        let to_miss = |missed: MissView| Miss {
-            name: String::new(),
-            is_bypass: missed.is_bypass,
-            message: missed.message,
-            requests: missed.requests,
-            bytes: missed.bytes,
-            last_request_at: missed.last_request_at,
-        };
-        let running_pulls = [];
-        Self {
-            pulls: PullSummary::group_by_image_or_model(
-                &running_pulls,
-                &select_pulls(query, pulls),
-            ),
-            misses: missed.into_iter().filter(is_match).map(to_miss).collect(),
-            outages: select_outages(query, outages),
-            ..Self::empty_for_node("this node")
         }
     }
 
@@ -205,7 +169,7 @@ impl AdminState {
 }
 
 fn select_pulls(query: &WhyQuery<'_>, mut pulls: Vec<DownloadSummary>) -> Vec<DownloadSummary> {
-    pulls.retain(|pull| query.matches_task_or_name(&pull.task, pull_name(pull)));
+    pulls.retain(|pull| query.matches_task_or_name(&pull.task, &pull.name));
     pulls
 }
 

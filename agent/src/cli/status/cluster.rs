@@ -116,7 +116,6 @@ fn add_pod_problems(nodes: &mut Vec<ClusterStatusEntry>, problems: &BTreeMap<Str
                     gossip: None,
                     report: NodeReport::default(),
                     sources_down: Vec::new(),
-                    cross_zone_bytes: None,
                 });
                 nodes.len() - 1
             }
@@ -153,10 +152,12 @@ fn overview(nodes: &[ClusterStatusEntry], is_verbose: bool) -> String {
         "{}",
         describe_savings(from_peers, from_upstreams, bypassed)
     );
-    let bytes_from_other_zones = nodes.iter().filter_map(|node| node.cross_zone_bytes);
+    let bytes_from_other_zones = nodes.iter().filter_map(|node| node.report.cross_zone_bytes);
     if let Some(line) = cross_zone_line(bytes_from_other_zones.fold(0, u64::saturating_add)) {
-        // The sum lacks the bytes of nodes that are silent or run an earlier release.
-        let is_sum_complete = nodes.iter().all(|node| node.cross_zone_bytes.is_some());
+        // The sum lacks the bytes of nodes without a report.
+        let is_sum_complete = nodes
+            .iter()
+            .all(|node| node.report.cross_zone_bytes.is_some());
         let prefix = if is_sum_complete { "" } else { "At least " };
         let _ = writeln!(text, "{prefix}{line}");
     }
@@ -281,7 +282,6 @@ mod tests {
                 ..NodeReport::default()
             },
             sources_down: Vec::new(),
-            cross_zone_bytes: None,
         };
         let address = SocketAddr::from(([10, 0, 0, 4], 8002));
         let silent = ClusterStatusEntry {
@@ -309,7 +309,6 @@ mod tests {
         let failing = |name: &str| ClusterStatusEntry {
             state: NodeHealthState::Failing,
             gossip: None,
-            cross_zone_bytes: Some(1 << 20),
             sources_down: vec![DownUpstreamView {
                 source: "r.example".to_owned(),
                 since: if name == "a" { "12:05" } else { "12:00" }.to_owned(),
@@ -321,6 +320,7 @@ mod tests {
                 bytes_from_peers: 3 << 20,
                 bytes_from_upstreams: 1 << 20,
                 bypassed_bytes: 0,
+                cross_zone_bytes: Some(1 << 20),
                 problems: vec![FailedCheck {
                     name: "cache".to_owned(),
                     message: "is\nfull".to_owned(),
@@ -332,7 +332,6 @@ mod tests {
             gossip: Some(([10, 0, 0, 9], 8002).into()),
             report: NodeReport::default(),
             sources_down: Vec::new(),
-            cross_zone_bytes: None,
         };
         let is_verbose = false;
         let text = overview(&[silent, failing("a"), failing("b")], is_verbose);
@@ -352,7 +351,6 @@ mod tests {
             state: NodeHealthState::Healthy,
             gossip: None,
             sources_down: Vec::new(),
-            cross_zone_bytes: None,
             report: NodeReport {
                 name: format!("node-{number}"),
                 version: "1".to_owned(),

@@ -13,7 +13,7 @@ use crate::home::introductions::DEGREE_MAX;
 
 /// Limit on the entries of one response, each of which names a holder for a range of pieces. One
 /// holder may have several entries.
-pub(super) const NAMED_HOLDERS_MAX: usize = 32;
+const NAMED_HOLDERS_MAX: usize = 32;
 
 impl Swarm {
     /// Counts the holders of `piece`, except for the `distrusted` members. Those are the member
@@ -120,6 +120,7 @@ impl Swarm {
                         first: piece,
                         count: 1,
                     },
+                    is_exporter: false,
                 });
             }
         }

@@ -21,15 +21,13 @@
 use std::collections::BTreeSet;
 use std::time::Instant;
 
-use darter_tracker::{Bitmap, Mark, NodeId, PieceIndex, PieceSource, PullPieceRequest};
+use darter_tracker::{Bitmap, NodeId, PieceIndex, PieceRange, PieceSource, PullPieceRequest};
 use rand::Rng;
 
 use super::Swarm;
 use super::exporters::Exporters;
-use super::holders::NAMED_HOLDERS_MAX;
 use super::zones::{Import, RequestWithZone, ZoneState};
-use crate::task::upstream_trial;
-use crate::{batch, import_mark, times};
+use crate::{batch, times};
 
 /// A member's *window* is the number of pieces that it may be importing at once: normally one, plus
 /// this many for each of its imports that has arrived since its last call and was not late (see
@@ -41,10 +39,9 @@ const WINDOW_GROWTH: usize = 4;
 /// Limit on the pieces that a member is importing. Further pieces wait, or go to other members.
 const WINDOW_MAX: usize = 1024;
 
-/// Limit on the ranges of consecutive pieces that one response assigns. A response has at most
-/// `NAMED_HOLDERS_MAX` entries, each with a holder and a range. An import takes two: its range, and
-/// the empty range that marks it as an import (`import_mark`).
-const RANGES_MAX: usize = NAMED_HOLDERS_MAX / 2;
+/// Limit on the ranges of consecutive pieces that one response assigns. The rest waits for the
+/// next call.
+const RANGES_MAX: usize = 16;
 
 /// The state of a zone's imports, as it concerns one caller.
 #[derive(Default)]
@@ -167,7 +164,7 @@ impl Swarm {
         }
         let sources = choose_sources(&candidates, &status, &exporters, rng);
         self.record_assignments(call, &sources, is_zone_starved);
-        import_mark::add_to_each(sources)
+        sources
     }
 
     /// Selects the `unassigned` pieces that the caller may import.
@@ -179,8 +176,8 @@ impl Swarm {
     ) -> Candidates {
         let urgent = request.urgent.filter(|piece| unassigned.remove(*piece));
         // The list `lacking` has wanted pieces that no neighbour offers, but need not have all of
-        // them. With the flag `Mark::Only`, the caller wants no others.
-        let is_partial_read = Mark::Only.is_on(&request.lacking);
+        // them. A partial read wants no others.
+        let is_partial_read = request.options.is_partial_read;
         let window = if is_partial_read {
             WINDOW_MAX
         } else if status.other_importers.len() < self.tuning.importers {
@@ -249,22 +246,27 @@ impl Swarm {
         let (puller_in_other_zone, _) = self.members.iter().find(|(node, member)| {
             **node != call.from && member.is_pulling(call.now) && !call.distrusted.contains(node)
         })?;
-        // The notice is an import's mark alone. It names that member, but assigns no pieces.
-        let notice = import_mark::without_pieces(*puller_in_other_zone);
+        let notice = PieceSource {
+            node: *puller_in_other_zone,
+            pieces: PieceRange {
+                first: PieceIndex(0),
+                count: 0,
+            },
+            is_exporter: true,
+        };
         self.members.get_mut(&call.from)?.knows_of_other_zones = true;
-        Some(notice)
+        Some(vec![notice])
     }
 
     /// If the caller's neighbours are so slow that it asks for an upstream trial, returns a holder
-    /// in another zone for it to try first. The response does not mark the holder as an exporter
-    /// (`import_mark`), so the caller may download any piece from that holder.
+    /// in another zone for it to try first. The response does not call the holder an exporter, so
+    /// the caller may download any piece from that holder.
     pub(super) fn escape_slow_zone(
         &mut self,
         call: &RequestWithZone<'_>,
         rng: &mut impl Rng,
     ) -> Option<PieceSource> {
-        // A request for a trial is a flag and a run at the end of `lacking`.
-        let piece = upstream_trial::requested_run(&call.request.lacking)?.first;
+        let piece = call.request.trial_run()?.first;
         // The caller's zone is not at fault in two cases. If this home has seen the piece fetched
         // under a lease, the blob is new to the cluster, and the peers can only be as fast as the
         // upstream and their links. If the zone lacks the piece, no neighbour could have sent it.
@@ -286,7 +288,11 @@ impl Swarm {
         let node = exporters.choose(piece, preferred, is_eligible, rng)?;
         self.members.get_mut(&call.from)?.sent_to_other_zone_at = Some(call.now);
         let pieces = batch::single(piece);
-        Some(PieceSource { node, pieces })
+        Some(PieceSource {
+            node,
+            pieces,
+            is_exporter: false,
+        })
     }
 }
 
@@ -376,7 +382,11 @@ fn choose_sources(
         let pieces = batch::single(piece);
         match adjacent {
             Some(source) if source.node == node => source.pieces.count += 1,
-            _ => sources.push(PieceSource { node, pieces }),
+            _ => sources.push(PieceSource {
+                node,
+                pieces,
+                is_exporter: true,
+            }),
         }
         true
     };

@@ -12,12 +12,12 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use darter_tracker::{
-    Added, Bitmap, Geometry, Lease, LeaseId, Mark, NodeId, PieceIndex, PieceRange, PullPieceRequest,
+    Bitmap, Geometry, Lease, LeaseId, NodeId, PieceIndex, PieceRange, PullPieceRequest,
 };
 
 use super::Swarm;
 use crate::home::lease::{SOLE_DOWNLOADER_RUNS_MAX, next_run_piece_count};
-use crate::{run_length, scatter, times};
+use crate::{run_length, times};
 
 /// A member counts as keeping up with the upstream if it has this share of the pieces that have
 /// been fetched so far. The other pieces may still be on their way to it.
@@ -60,8 +60,7 @@ impl LeaseRequest<'_> {
     fn urgent_run(&self) -> Option<PieceRange> {
         let leases = &self.swarm.leases;
         let ignored_fetchers = self.with_stuck(self.distrusted);
-        let scattered = scatter::runs_if_scattered(&self.request.lacking);
-        let awaited = self.awaited_by_partial_read(scattered);
+        let awaited = self.awaited_by_partial_read();
         let mut needed = self
             .request
             .urgent
@@ -91,15 +90,6 @@ impl LeaseRequest<'_> {
         }
 
         let is_free = |piece: PieceIndex| self.is_free(piece, &ignored_fetchers, self.distrusted);
-        if scattered.is_some() {
-            // The member wants many short ranges, and fetches them with one request. So the lease
-            // spans the gaps between the awaited pieces. The home and the fetcher both leave the
-            // gaps out (see the module `scatter`).
-            let further = awaited.range(first..).skip_while(|piece| **piece == first);
-            let last = further.take_while(|piece| is_free(**piece)).last();
-            let count = last.map_or(0, |last| last.0 - first.0) + 1;
-            return Some(PieceRange { first, count });
-        }
         let piece_count_max = self.piece_count_max(self.geometry.pieces());
         let further = (first.0 + 1..)
             .take(piece_count_max as usize - 1)
@@ -114,17 +104,14 @@ impl LeaseRequest<'_> {
     }
 
     /// Returns the lacking pieces of a partial read, since a reader is waiting for each of them.
-    /// For other pulls the set is empty. `scattered` has the member's ranges if it asks for one
-    /// lease that covers them all (`scatter`).
-    fn awaited_by_partial_read(&self, scattered: Option<&[PieceRange]>) -> BTreeSet<PieceIndex> {
+    /// For other pulls the set is empty.
+    fn awaited_by_partial_read(&self) -> BTreeSet<PieceIndex> {
         if !self.is_partial_read {
             return BTreeSet::new();
         }
-        let lacking = &self.request.lacking;
-        let listed = &lacking[..lacking.len().min(PullPieceRequest::LACKING_MAX)];
-        scattered
-            .unwrap_or(listed)
-            .iter()
+        let lacking = self.request.lacking.iter();
+        lacking
+            .take(PullPieceRequest::LACKING_MAX)
             .flat_map(|run| {
                 run.iter()
                     .take_while(|piece| self.geometry.contains(*piece))
@@ -259,8 +246,7 @@ impl Swarm {
         cluster_size: usize,
     ) -> Option<PieceRange> {
         let geometry = self.geometry?;
-        // `Added` wraps an optional field that earlier releases do not send.
-        let Added(registry) = request.registry;
+        let registry = request.registry;
         let stuck_fetchers = self.leases.fetchers_stuck_on_other_registry(registry, now);
         let requested_max =
             run_length::REQUESTED_BYTES_MAX / u64::from(geometry.piece_size().bytes());
@@ -272,13 +258,10 @@ impl Swarm {
             distrusted,
             banned: self.banned(now),
             stuck_fetchers: stuck_fetchers.filter(|node| *node != caller).collect(),
-            requested_piece_count: run_length::requested_piece_count(&request.lacking)
-                .min(requested_max as u32),
+            requested_piece_count: request.options.piece_count_min.min(requested_max as u32),
             defers_to_other_home: self.leasing_deferred_until.is_some_and(|until| now < until),
-            // A `Mark` is a flag that the member has encoded in its list of lacking pieces: "only
-            // these pieces" or "my last request".
-            is_partial_read: Mark::Only.is_on(&request.lacking),
-            is_final_request: Mark::Last.is_on(&request.lacking),
+            is_partial_read: request.options.is_partial_read,
+            is_final_request: request.options.is_final_request,
             cluster_size,
             now,
         };

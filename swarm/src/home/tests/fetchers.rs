@@ -55,7 +55,7 @@ fn the_first_fetcher_runs_alone_until_its_first_piece() {
             lease,
             pieces,
             release: true,
-            pause: Added::default(),
+            pause: None,
         };
         rig.home.report_piece(node(1), &request, rig.now).unwrap();
     };
@@ -122,7 +122,8 @@ fn a_lease_without_progress_expires_and_is_reassigned() {
         lacking: vec![],
         urgent: None,
         can_fetch: true,
-        registry: Added::default(),
+        registry: None,
+        options: PullOptions::default(),
     };
     again.lacking.clear();
     match rig.home.pull_piece(node(1), &again, rig.now).unwrap() {
@@ -163,10 +164,10 @@ fn a_preparing_registry_gets_one_fetcher_until_it_delivers() {
     let mut rig = HomeRig::new(3);
     (1..=3).for_each(|byte| drop(rig.register(byte)));
     let works = |rig: &mut HomeRig, byte, lease: Lease| {
-        let pause = Added(Some(Pause {
+        let pause = Some(Pause {
             registry: UpstreamKey(1),
             left: times::BACKOFF,
-        }));
+        });
         let request = ReportPieceRequest {
             task: task(),
             lease: Some(lease.id),
@@ -185,7 +186,7 @@ fn a_preparing_registry_gets_one_fetcher_until_it_delivers() {
     assert!(matches!(
         rig.pull(2, None, true),
         PullPieceResponse::Wait {
-            paused: Added(Some(_)),
+            paused: Some(_),
             ..
         }
     ));
@@ -210,10 +211,10 @@ fn a_fetcher_that_waits_for_another_registry_holds_up_nobody() {
         lease: Some(stuck.id),
         pieces: Vec::new(),
         release: false,
-        pause: Added(Some(Pause {
+        pause: Some(Pause {
             registry: UpstreamKey(1),
             left: times::BACKOFF,
-        })),
+        }),
     };
     let until = rig.now + times::GONE;
     while rig.now < until {
@@ -227,7 +228,8 @@ fn a_fetcher_that_waits_for_another_registry_holds_up_nobody() {
             lacking: Vec::new(),
             urgent: None,
             can_fetch: true,
-            registry: Added(Some(UpstreamKey(registry))),
+            registry: Some(UpstreamKey(registry)),
+            options: PullOptions::default(),
         };
         rig.home.pull_piece(node(byte), &request, rig.now).unwrap()
     };

@@ -29,7 +29,8 @@ fn pull_all(rig: &mut HomeRig, byte: u8, mut disturb: impl FnMut(&mut HomeRig, u
             lacking: PieceRange::gather(have.missing()),
             urgent: Some(PieceIndex(next)).filter(|_| rig.now >= since + times::SILENCE),
             can_fetch: true,
-            registry: Added::default(),
+            registry: None,
+            options: PullOptions::default(),
         };
         let (lease, got) = match rig.home.pull_piece(node(byte), &request, rig.now).unwrap() {
             PullPieceResponse::Lease(lease) => (Some(lease), vec![lease.pieces]),
@@ -68,7 +69,7 @@ fn renew(rig: &mut HomeRig, lease: Lease, pause: Option<Pause>) -> bool {
         lease,
         pieces,
         release: false,
-        pause: Added(pause),
+        pause,
     };
     rig.home
         .report_piece(node(LIAR), &request, rig.now)

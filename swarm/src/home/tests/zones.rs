@@ -1,7 +1,9 @@
 //! One member per zone imports each piece, and another takes over if it fails.
 
+use darter_tracker::PieceSource;
+
 use super::*;
-use crate::{batch, import_mark};
+use crate::batch;
 
 /// The holder of the blob.
 const HOLDER: u8 = 10;
@@ -27,7 +29,7 @@ fn imports(rig: &mut HomeRig, byte: u8, urgent: Option<u32>) -> Vec<u32> {
     };
     sources
         .iter()
-        .filter(|source| import_mark::is_exporter(&sources, source.node))
+        .filter(|source| source.is_exporter)
         .flat_map(|source| source.pieces.iter())
         .map(|piece| piece.0)
         .collect()
@@ -41,9 +43,10 @@ fn partial_read(rig: &mut HomeRig, byte: u8, wanted: PieceRange) -> PullPieceRes
         lacking: vec![wanted],
         urgent: None,
         can_fetch: true,
-        registry: Added::default(),
+        registry: None,
+        options: PullOptions::default(),
     };
-    Mark::Only.put(&mut request.lacking);
+    request.options.is_partial_read = true;
     rig.home.pull_piece(node(byte), &request, rig.now).unwrap()
 }
 
@@ -103,11 +106,12 @@ fn a_partial_read_imports_only_its_pieces() {
         count: 3,
     };
     let response = partial_read(&mut rig, 20, wanted);
-    let source = darter_tracker::PieceSource {
+    let source = PieceSource {
         node: node(HOLDER),
         pieces: wanted,
+        is_exporter: true,
     };
-    let expected = PullPieceResponse::Pieces(import_mark::add_to_each(vec![source]));
+    let expected = PullPieceResponse::Pieces(vec![source]);
     assert_eq!(response, expected);
 }
 
@@ -117,14 +121,20 @@ fn a_task_within_one_zone_has_no_imports() {
     let PullPieceResponse::Pieces(sources) = rig.pull(11, None, true) else {
         panic!("the holder is not named");
     };
-    assert!(!import_mark::is_exporter(&sources, node(HOLDER)));
+    assert!(sources.iter().all(|source| !source.is_exporter));
 }
 
 #[test]
 fn a_member_alone_in_its_zone_learns_once_that_others_pull() {
     let mut rig = zoned_rig(&[20, 30]);
-    let mark = PullPieceResponse::Pieces(import_mark::without_pieces(node(30)));
-    assert_eq!(rig.pull(20, None, true), mark);
+    let PullPieceResponse::Pieces(sources) = rig.pull(20, None, true) else {
+        panic!("the other puller is not named");
+    };
+    let notice = |source: &PieceSource| (source.node, source.pieces.count, source.is_exporter);
+    assert_eq!(
+        Vec::from_iter(sources.iter().map(notice)),
+        [(node(30), 0, true)]
+    );
     assert_eq!(imports(&mut rig, 20, None), [0]);
 }
 
@@ -138,7 +148,7 @@ fn a_zone_that_is_learnt_late_applies_to_a_running_task() {
     let PullPieceResponse::Pieces(sources) = rig.pull(20, None, true) else {
         panic!("the holder is not named");
     };
-    assert!(!import_mark::is_exporter(&sources, node(HOLDER)));
+    assert!(sources.iter().all(|source| !source.is_exporter));
     rig.home.handle_member_down(node(20));
 }
 

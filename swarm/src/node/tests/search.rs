@@ -1,7 +1,7 @@
 //! A home asks the members before it has a piece fetched.
 
 use darter_tracker::{
-    Added, ClientErrorRequest, ErrorKind, PieceRange, PullPieceRequest, PullPieceResponse,
+    ClientErrorRequest, ErrorKind, PieceRange, PullOptions, PullPieceRequest, PullPieceResponse,
     ReportPieceRequest,
 };
 
@@ -71,7 +71,8 @@ impl NodeBench {
             lacking: vec![ALL],
             urgent: None,
             can_fetch: true,
-            registry: Added::default(),
+            registry: None,
+            options: PullOptions::default(),
         }));
         match reply.or_else(|| replies(self.wait(times::PULSE * 2, true)).pop()) {
             Some(Reply::PullPiece(response)) => response,
@@ -143,7 +144,7 @@ fn late_answers_are_awaited_once_the_registry_has_failed() {
         lease: Some(lease.id),
         pieces: Vec::new(),
         release: true,
-        pause: Added::default(),
+        pause: None,
     }));
     bench.wait(times::BACKOFF, true);
     assert!(!bench.gets_lease());

@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use darter_tracker::{PieceIndex, PieceRange, PieceSource};
+use darter_tracker::{PieceIndex, PieceSource};
 
 /// The state of PullPiece calls.
 #[derive(Debug)]
@@ -36,9 +36,6 @@ pub(in crate::task) struct PullPieceCalls {
     /// only to say that another zone pulls the task too. After such a reply, the node still needs
     /// the holders or the lease that it has asked for.
     pub(in crate::task) is_due_at_once: bool,
-    /// The ranges of pieces that this node lacked and named in the last call, if the pull is
-    /// scattered (see the module `scatter`).
-    pub(in crate::task) scattered_runs: Vec<PieceRange>,
 }
 
 /// The state of ReportPiece calls.
@@ -65,7 +62,6 @@ impl PullPieceCalls {
             next_at: now,
             is_at_run_limit: false,
             is_due_at_once: false,
-            scattered_runs: Vec::new(),
         }
     }
 

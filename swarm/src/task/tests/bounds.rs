@@ -6,7 +6,7 @@
 use super::net::Net;
 use super::*;
 use crate::upload::{QUEUED_PEERS_PER_TASK_MAX, TURNS_AHEAD, TurnTicket, UploadStep, Uploads};
-use darter_tracker::{Added, Digest, PieceSize, PieceSource};
+use darter_tracker::{Digest, PieceSize, PieceSource};
 use neighbour::BATCHES_PER_PEER_MAX;
 
 fn node(byte: u8) -> NodeId {
@@ -298,13 +298,14 @@ fn a_node_waiting_for_one_peer_still_requests_leases() {
                         first: awaited,
                         count: 1,
                     },
+                    is_exporter: false,
                 }])
             } else {
                 lent += u32::from(request.can_fetch);
                 PullPieceResponse::Wait {
                     retry_after: times::PULSE,
                     neighbours: vec![],
-                    paused: Added::default(),
+                    paused: None,
                 }
             };
             task.handle_pull_piece_response(home, answer, now);

@@ -6,7 +6,7 @@
 
 use super::*;
 use crate::retry::ErrorClass;
-use darter_tracker::{Added, Digest, Lease, LeaseId, LeaseState, Mark, PieceSize, PieceSource};
+use darter_tracker::{Digest, Lease, LeaseId, LeaseState, PieceSize, PieceSource};
 
 const HOME: u8 = 9;
 const SPARE: u8 = 8;
@@ -91,6 +91,7 @@ impl DownloaderRig {
         let sources = vec![PieceSource {
             node: node(peer),
             pieces,
+            is_exporter: false,
         }];
         self.task.handle_pull_piece_response(
             node(home),
@@ -178,7 +179,7 @@ fn a_node_at_its_run_limit_fetches_awaited_pieces_first() {
     let wait = || PullPieceResponse::Wait {
         retry_after: times::GONE,
         neighbours: Vec::new(),
-        paused: Added::default(),
+        paused: None,
     };
     let can_fetch = |action: &Action| matches!(action, Action::CallPullPiece { request, .. } if request.can_fetch);
     let asks = |action: &Action| matches!(action, Action::CallPullPiece { request, .. } if !request.can_fetch);
@@ -213,8 +214,7 @@ fn a_trial_against_faster_peers_is_longer() {
         rig.registered(HOME);
         rig.named(HOME, 1, run_of(0, 64));
         rig.task.handle_slow_peers(mib_per_s << 20, false);
-        let asked = rig.task.request_trial(rig.now);
-        let run = asked.and_then(|it| crate::task::upstream_trial::requested_run(&it));
+        let run = rig.task.request_trial(rig.now);
         assert_eq!(run.map(|it| it.count), pieces, "{mib_per_s}");
     }
 }
@@ -318,7 +318,7 @@ fn a_lease_is_renewed_whatever_else_happens() {
                     let wait = PullPieceResponse::Wait {
                         retry_after: times::GONE,
                         neighbours: Vec::new(),
-                        paused: Added::default(),
+                        paused: None,
                     };
                     rig.task
                         .handle_pull_piece_response(node(HOME), wait, rig.now);
@@ -599,7 +599,7 @@ fn a_late_reply_from_a_former_home_does_not_block_the_current_one() {
     let wait = |retry_after| PullPieceResponse::Wait {
         retry_after,
         neighbours: Vec::new(),
-        paused: Added::default(),
+        paused: None,
     };
     rig.task
         .handle_pull_piece_response(node(SPARE), wait(times::PULSE), rig.now);
@@ -720,12 +720,12 @@ fn a_partial_read_fetches_only_its_parts() {
     rig.task.set_wanted_pieces(part(&[7]), rig.now);
     rig.registered(HOME);
     let request = asked(&mut rig).unwrap();
-    assert!(Mark::Only.is_on(&request.lacking) && request.lacking.contains(&run_of(7, 1)));
+    assert!(request.options.is_partial_read && request.lacking.contains(&run_of(7, 1)));
     assert_eq!(
         (request.urgent, request.can_fetch),
         (Some(PieceIndex(7)), true)
     );
-    // An older home leases more than requested.
+    // The home leases more than requested.
     rig.lease(HOME, 1, run_of(6, 20));
     let actions = rig.actions();
     assert_eq!(fetches(&actions), [(RunId(1), run_of(7, 1))]);

@@ -160,8 +160,7 @@ impl Downloader {
     }
 
     /// Whether this node has a request open at the upstream, for this task or for another.
-    /// Scattered runs and runs that are reading their last few pieces are ignored, as they are by
-    /// the node's limit on runs.
+    /// Runs that are reading their last few pieces are ignored, as by the node's limit on runs.
     #[must_use]
     pub fn node_has_open_run(&self) -> bool {
         self.upstream_runs.open_run_count() + self.upstream_runs.other_pulls_run_count > 0
@@ -189,14 +188,6 @@ impl Downloader {
             && !self.node_has_open_run()
             && has_no_help
             && self.link.had_chance_to_name_holders()
-    }
-
-    /// Returns the ranges that a new run of a scattered pull consists of (see `scatter`), or `None`
-    /// for an ordinary run. The response to a scattered run is read without waiting for
-    /// [`crate::task::Action::ReadBatch`], and its pieces may arrive in any order.
-    #[must_use]
-    pub fn ranges_of_scattered_run(&self, run: RunId) -> Option<Vec<PieceRange>> {
-        self.upstream_runs.scattered_ranges(run)
     }
 
     /// Ends the backoff after the upstream's failures, because requests now use another client's

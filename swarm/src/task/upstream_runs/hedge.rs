@@ -24,10 +24,7 @@ impl Downloader {
     /// many pieces left as the pull has yet to request.
     pub(super) fn hedge_slow_runs(&mut self, now: Instant) {
         let is_measurement_due = |run: &Run| {
-            // `EndsWithRun` means that the response ends with the run's last piece. Only a
-            // scattered run has `scattered_pieces_left`.
             run.extent == ResponseExtent::EndsWithRun
-                && run.scattered_pieces_left.is_none()
                 && run.response == ResponseState::Streaming
                 && now >= run.measured_since + times::TIMEOUT
         };

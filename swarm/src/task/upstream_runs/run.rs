@@ -1,6 +1,5 @@
 //! The state of one run: consecutive pieces that are fetched from the upstream with one request.
 
-use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use darter_tracker::{Bitmap, Geometry, LeaseId, NodeId, PieceIndex, PieceRange};
@@ -18,10 +17,6 @@ pub(super) struct Run {
     /// The home that has granted the lease, and the lease. `None` if the run started without one.
     pub(super) lease: Option<(NodeId, LeaseId)>,
     pub(super) pieces: PieceRange,
-    /// The outstanding pieces of a scattered run, which consists of many short ranges (`scatter`).
-    /// Such a run may read all these pieces without waiting for `Action::ReadBatch`. The field is
-    /// `None` for any other run.
-    pub(super) scattered_pieces_left: Option<BTreeSet<PieceIndex>>,
     pub(super) purpose: RunPurpose,
     /// The next piece to arrive.
     pub(super) next_piece: u32,
@@ -105,11 +100,9 @@ impl Run {
 
     /// Whether the run counts towards the limit on concurrent runs. It stops counting once at most
     /// `READ_AHEAD_PIECES` are left and all of them are credited, so that the next request overlaps
-    /// with the end of this one. A scattered run never counts.
+    /// with the end of this one.
     pub(super) fn counts_towards_limit(&self) -> bool {
-        self.scattered_pieces_left.is_none()
-            && self.next_piece + self.credited_piece_count.min(READ_AHEAD_PIECES)
-                < self.pieces.end()
+        self.next_piece + self.credited_piece_count.min(READ_AHEAD_PIECES) < self.pieces.end()
     }
 
     /// The pieces per second that the run has delivered, as of its latest piece.
@@ -146,12 +139,7 @@ impl Run {
     }
 
     pub(super) fn will_deliver(&self, piece: PieceIndex) -> bool {
-        self.pieces.contains(piece)
-            && piece.0 >= self.next_piece
-            && self
-                .scattered_pieces_left
-                .as_ref()
-                .is_none_or(|outstanding| outstanding.contains(&piece))
+        self.pieces.contains(piece) && piece.0 >= self.next_piece
     }
 
     /// Whether this is a hedge or a tail run. Another run then covers its pieces, and it needs no

@@ -14,7 +14,7 @@ use crate::home::lease::READ_AHEAD_PIECES;
 use crate::retry::ErrorClass;
 use crate::task::action::{Action, RunId};
 use crate::upload::UnsharedPieces;
-use crate::{run_length, scatter, times};
+use crate::{run_length, times};
 
 /// How long a node waits before it asks for another lease, after it has got a lease in which it
 /// wants no piece. An immediate request would get the same lease again.
@@ -38,20 +38,6 @@ impl Downloader {
             // shows that no member is fetching the whole blob any more, so this node asks for a
             // lease of the whole blob.
             self.request_whole_blob_lease();
-            return now;
-        }
-        if self.is_scattered
-            && let Some(span) = self.clamp_to_blob(lease.pieces)
-        {
-            // `span` reaches from the lease's first piece to its last. Within it, the lease covers
-            // the `scattered_runs` that this node has asked for in its last PullPiece call. `link`
-            // is the pull's link to its home.
-            let pieces =
-                scatter::leased_pieces(span, &self.link.pull_piece_calls.scattered_runs).collect();
-            let actions = self
-                .upstream_runs
-                .start_scattered(home_and_lease, span, pieces, now);
-            self.actions.extend(actions);
             return now;
         }
         let Some(pieces) = self.first_wanted_range(lease.pieces) else {
@@ -88,11 +74,7 @@ impl Downloader {
     /// updates the desired length of runs, which amortises the time to first byte (`run_length`).
     fn measure_run(&mut self, run: RunId, now: Instant) {
         let upstream = &mut self.upstream_runs;
-        let Some(run) = upstream
-            .runs
-            .get_mut(&run)
-            .filter(|run| run.scattered_pieces_left.is_none())
-        else {
+        let Some(run) = upstream.runs.get_mut(&run) else {
             return;
         };
         let first_piece_at = *run.first_piece_at.get_or_insert(now);

@@ -186,9 +186,6 @@ pub(super) async fn receive_frames(
                     return false;
                 }
             }
-            // Agents of earlier releases send this frame to name the task's home. This release has
-            // no use for it.
-            Ok(Some(SessionFrame::Home(_))) => {}
             Ok(Some(SessionFrame::Finished)) => return true,
             // An `Offer` is valid only as the first frame, which has been read already.
             Ok(Some(SessionFrame::Offer(_)) | None) | Err(_) => return false,

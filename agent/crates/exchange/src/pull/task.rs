@@ -131,7 +131,6 @@ impl PullIo {
                 [&entry.handle.pieces_needed_for(ranges)],
             ),
             avoids_peers,
-            is_scattered: false,
             parent_file_length: client
                 .and_then(|client| client.request.part)
                 .map(|part| part.file_length),

@@ -13,7 +13,7 @@ use darter_store::{Blob, StoreError};
 use darter_swarm::times;
 use darter_swarm::upload::TurnTicket;
 use darter_swarm::wire::{PieceReply, VerificationShortcuts};
-use darter_tracker::{Added, NodeId, PieceIndex, PieceProof, PieceRange, TaskId};
+use darter_tracker::{NodeId, PieceIndex, PieceProof, PieceRange, TaskId};
 use darter_transport::{NetError, PeerStream};
 use futures_util::future::OptionFuture;
 use tokio::sync::oneshot;
@@ -29,15 +29,14 @@ impl PeerStreamServer {
     /// Serves a peer's request for `pieces`, on the turn that `ticket` names, and reports the
     /// outcome to the node's loop.
     ///
-    /// `with_midstates` says whether the peer wants midstates. It is `None` if the peer's release
-    /// accepts no [`VerificationShortcuts`] at all, so neither midstates nor vouchers.
+    /// `with_midstates` says whether the peer wants midstates.
     pub(super) async fn serve_pieces(
         &self,
         peer: NodeId,
         task: TaskId,
         ticket: TurnTicket,
         mut pieces: PieceRange,
-        with_midstates: Option<bool>,
+        with_midstates: bool,
         mut stream: PeerStream,
     ) -> Result<(), NetError> {
         if self.pulls.context.limits.upload.is_set() {
@@ -82,7 +81,7 @@ impl PeerStreamServer {
         peer: NodeId,
         task: TaskId,
         mut may_start: oneshot::Receiver<PieceRange>,
-        with_midstates: Option<bool>,
+        with_midstates: bool,
         stream: &mut PeerStream,
     ) -> Result<Option<Duration>, NetError> {
         let pieces = loop {
@@ -104,10 +103,9 @@ impl PeerStreamServer {
 
         let mut first_send_at = None;
         let mut sent_bytes = 0;
-        let peer_accepts_shortcuts = with_midstates.is_some();
-        let mut vouchers = BatchVouchers::new(&self.pulls.vouchers, &blob, peer_accepts_shortcuts);
+        let mut vouchers = BatchVouchers::new(&self.pulls.vouchers, &blob);
         for piece in pieces.iter() {
-            let read = self.read(&blob, piece, with_midstates == Some(true), &mut vouchers);
+            let read = self.read(&blob, piece, with_midstates, &mut vouchers);
             let (proof, mut shortcuts, bytes) = match read.await {
                 Ok(read_piece) => read_piece,
                 Err(error) => {
@@ -130,9 +128,7 @@ impl PeerStreamServer {
             let reply = PieceReply::Piece {
                 proof,
                 length,
-                // `Added` wraps a field that earlier releases lack. `Added(None)` is encoded as no
-                // bytes, so those releases can read the reply.
-                shortcuts: Added(with_midstates.and(Some(shortcuts))),
+                shortcuts,
             };
             if is_last {
                 stream.send_last_with_bytes(&reply, bytes).await?;

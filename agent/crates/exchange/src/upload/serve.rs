@@ -3,12 +3,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use darter_swarm::times;
 use darter_swarm::upload::TurnTicket;
 use darter_swarm::wire::{
     CommandReply, HoldQuery, HoldReport, NodeReport, Offer, OpeningFrame, SessionFrame,
 };
-use darter_swarm::{batch, times};
-use darter_tracker::{Added, NodeId};
+use darter_tracker::NodeId;
 use darter_transport::{IncomingStream, NetError, PeerStream, Transport};
 use futures_util::future::BoxFuture;
 use tokio::sync::Semaphore;
@@ -48,9 +48,6 @@ pub struct Responders {
     pub images: ServeImages,
     /// Answers [`OpeningFrame::RequestNodeReport`].
     pub report: BuildNodeReport,
-    /// Answers [`OpeningFrame::CrossZoneBytes`] with the number of bytes that this node has
-    /// received from peers in other zones.
-    pub cross_zone_bytes: Box<dyn Fn() -> u64 + Send + Sync>,
     /// Answers [`OpeningFrame::Hold`].
     pub hold: ReportHold,
     /// Answers [`OpeningFrame::Why`].
@@ -172,11 +169,6 @@ impl PeerStreamServer {
                     .await
             }
             OpeningFrame::RequestNodeReport => stream.send_last(&(self.responders.report)()).await,
-            OpeningFrame::CrossZoneBytes => {
-                stream
-                    .send_last(&(self.responders.cross_zone_bytes)())
-                    .await
-            }
             // A note is a short text that members store under a `key`. This node is the home of
             // that key. If there is a `new_text`, it replaces the note, and an empty one deletes
             // it. The reply has the resulting note.
@@ -208,25 +200,11 @@ impl PeerStreamServer {
                 self.serve_turns(peer, task, stored_piece_count, stream, transport)
                     .await
             }
-            OpeningFrame::Piece {
-                task,
-                piece,
-                ticket,
-            } => {
-                let ticket = TurnTicket(ticket);
-                let pieces = batch::single(piece);
-                // `None` stands for a peer that accepts neither midstates nor vouchers, whereas
-                // `Some(false)` declines only midstates. Only a `Batch` frame can ask for either.
-                let with_midstates = None;
-                self.serve_pieces(peer, task, ticket, pieces, with_midstates, stream)
-                    .await
-            }
             OpeningFrame::Batch {
                 task,
                 pieces,
                 ticket,
-                // `Added` wraps an `Option`, which is `None` if the peer has left the field out.
-                midstates: Added(with_midstates),
+                midstates: with_midstates,
             } => {
                 self.serve_pieces(
                     peer,

@@ -6,7 +6,7 @@ use std::collections::VecDeque;
 use darter_swarm::times;
 use darter_swarm::upload::TurnTicket;
 use darter_swarm::wire::{TurnFrame, TurnReply};
-use darter_tracker::{Added, NodeId, PieceIndex, TaskId};
+use darter_tracker::{NodeId, PieceIndex, TaskId};
 use darter_transport::{FrameReceiver, FrameSender, NetError, PeerStream, Transport};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -132,8 +132,7 @@ impl TurnServer<'_> {
                         // The node's loop has cancelled the turn.
                         return Ok(Some(TurnReply::Busy));
                     };
-                    // `Added` wraps a field that earlier releases lack.
-                    return Ok(Some(TurnReply::Turn { ticket, suggested: Added(suggested_piece) }));
+                    return Ok(Some(TurnReply::Turn { ticket, suggested: suggested_piece }));
                 }
                 () = sleep(times::PULSE) => {}
             }

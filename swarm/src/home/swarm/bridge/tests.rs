@@ -8,8 +8,8 @@ use super::*;
 use crate::home::Home;
 use crate::tuning::Tuning;
 use darter_tracker::{
-    Added, Digest, Geometry, Lease, LeaseState, PieceSize, PullPieceRequest, PullPieceResponse,
-    RegisterRequest, ReportPieceRequest, TaskId,
+    Digest, Geometry, Lease, LeaseState, PieceSize, PullOptions, PullPieceRequest,
+    PullPieceResponse, RegisterRequest, ReportPieceRequest, TaskId,
 };
 
 fn node(byte: u8) -> NodeId {
@@ -58,7 +58,8 @@ fn pull(home: &mut Home, byte: u8, now: Instant) -> Option<Lease> {
         lacking: Vec::new(),
         urgent: None,
         can_fetch: true,
-        registry: Added::default(),
+        registry: None,
+        options: PullOptions::default(),
     };
     match home.pull_piece(node(byte), &request, now).unwrap() {
         PullPieceResponse::Lease(lease) => Some(lease),
@@ -79,7 +80,7 @@ fn report(
         lease: Some(lease.id),
         pieces,
         release: false,
-        pause: Added::default(),
+        pause: None,
     };
     home.report_piece(node(byte), &request, now).unwrap().lease
 }

@@ -4,7 +4,6 @@ use super::*;
 use crate::node::{NodeOutput, PullEnding, PullStart};
 use crate::retry::ErrorClass;
 use crate::wire::{Call, Holder};
-use darter_tracker::Mark;
 
 const READER: ReaderId = ReaderId(1);
 
@@ -225,7 +224,7 @@ impl Net {
                 .refuses_from
                 .is_some_and(|end| self.now + WARNING >= end)
         {
-            Mark::Last.put(&mut request.lacking);
+            request.options.is_final_request = true;
         }
         if let NodeMessage::OfferSession(number, _) = message {
             self.push(CONNECT_TIMEOUT, node, NetEvent::NoHandshake(number));

@@ -15,7 +15,7 @@ use darter_common::lock::lock;
 use darter_store::{Blob, HashedBytes};
 use darter_swarm::{batch, times};
 use darter_tracker::{
-    Geometry, Mark, PieceIndex, PieceSizeRule, RegisterRequest, ServiceDownRequest, Tracker as _,
+    Geometry, PieceIndex, PieceSizeRule, RegisterRequest, ServiceDownRequest, Tracker as _,
 };
 use darter_upstream::{RangeBody, UpstreamError};
 use tokio::sync::watch;
@@ -132,9 +132,8 @@ impl UpstreamClaim {
         let mut request = RegisterRequest::new(task, Some(geometry), stored_pieces);
         // `runs` has the pieces that this node says it is fetching from the upstream.
         request.runs.push(batch::single(PieceIndex(0)));
-        // `Mark::Whole` is a flag that travels in `runs`. It says that the upstream serves the blob
-        // only whole, in one response. The home then grants only one lease at a time.
-        Mark::Whole.put(&mut request.runs);
+        // The home then grants only one lease at a time.
+        request.is_rangeless = true;
         tracker
             .register(home, request)
             .await

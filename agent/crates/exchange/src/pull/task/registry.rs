@@ -18,7 +18,7 @@ use darter_swarm::task::upstream_runs::READ_AHEAD_BATCHES_MAX;
 use darter_swarm::task::{Action, RunId, UpstreamFallbackReason};
 use darter_swarm::times;
 use darter_swarm::wire::{Call, Reply};
-use darter_tracker::{Added, Mark, PieceRange, PullPieceResponse};
+use darter_tracker::{PieceRange, PullPieceResponse};
 use darter_upstream::{UpstreamError, VerbatimHeaders};
 use tokio::sync::mpsc;
 
@@ -336,23 +336,19 @@ impl PullIo {
     /// request to the upstream may be the last that succeeds, for example because a token expires
     /// (`PullClients::prefers_single_request`).
     pub(crate) fn add_client_to_call(&self, call: &mut Call) {
-        // The fields named `registry` hold a client's key, not just its upstream's. `Added` wraps
-        // an optional field that the first version of a message lacks.
+        // The fields named `registry` hold a client's key, not just its upstream's.
         match call {
             Call::PullPiece(request) => {
-                request.registry = Added(self.clients.next_client().map(|next| next.pause_key));
+                request.registry = self.clients.next_client().map(|next| next.pause_key);
                 // `can_fetch` says that this node could start a run at the upstream, if it got a
                 // lease.
                 if request.can_fetch && self.clients.prefers_single_request(WallTime::now().into())
                 {
-                    // This flag asks the home for a lease of as many pieces as one request can
-                    // fetch. It is encoded as an empty run in the list of the pieces that the node
-                    // lacks.
-                    Mark::Last.put(&mut request.lacking);
+                    request.options.is_final_request = true;
                 }
             }
             Call::ReportPiece(request) => {
-                if let Added(Some(pause)) = &mut request.pause {
+                if let Some(pause) = &mut request.pause {
                     // In a report that keeps this node's lease, the pause is for a run that still
                     // awaits its response. In a report that releases the lease, the pause is one
                     // that the upstream has asked for.
@@ -391,7 +387,7 @@ impl PullIo {
                 paused,
                 ..
             }) => {
-                let Added(Some(pause)) = *paused else { return };
+                let Some(pause) = *paused else { return };
                 let remaining = pause.left.min(times::BACKOFF_MAX);
                 let now = clock::now();
                 // `pause.registry` is the key of the clients that the pause applies to.
@@ -400,7 +396,7 @@ impl PullIo {
                 if next_client.is_some_and(|next| next.pause_key != pause.registry) {
                     // Ask the home again as soon as possible. That call has the key of the other
                     // client, which this pause does not cover.
-                    *paused = Added::default();
+                    *paused = None;
                     *retry_after = Duration::ZERO;
                 } else if next_client.is_some() && remaining > times::GONE {
                     // A pause counts as requested by the upstream only if more than `times::GONE`
