@@ -14,6 +14,12 @@ pub const CONNECTION_TEST_REPOSITORY: &str = "darter/connection-test";
 pub const CONNECTION_TEST_DIGEST: &str =
     "sha256:0000000000000000000000000000000000000000000000000000000000000000";
 
+/// Precedes `/v2/` in the requests that containerd sends after all its other hosts have failed.
+pub const LAST_RESORT_PREFIX: &str = "/last-resort";
+
+/// Precedes `/v2/` in the requests that the agent only redirects to their registry.
+pub const TO_REGISTRY_PREFIX: &str = "/to-registry";
+
 /// A container runtime.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]

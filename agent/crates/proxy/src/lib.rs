@@ -28,6 +28,7 @@
 //! | `documents` | saves small responses, such as a hub's listings, in the cache for outages |
 //! | `framing` | rejects ambiguous requests, to prevent request smuggling |
 //! | `hijack` | intercepts TLS |
+//! | `host_order` | serves the agent's later entries in containerd's `hosts.toml` |
 //! | `links` | maps the URLs in an upstream's response to paths of the agent, where possible |
 //! | `per_registry` | has the type for a setting that individual registries can override |
 //! | `provider` | has the trait through which the proxy reads blobs from the swarm |
@@ -60,6 +61,7 @@ mod endpoint;
 mod file;
 mod forward;
 mod framing;
+mod host_order;
 mod hub;
 mod identify;
 mod index;

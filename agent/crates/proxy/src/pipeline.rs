@@ -40,7 +40,7 @@ use crate::registry::request::RegistryState;
 use crate::registry::token_refresh;
 use crate::respond::{self, DownloadMetrics};
 use crate::settings::{ProxyError, ProxySettings};
-use crate::{browsers, cookies, runtime_requests};
+use crate::{browsers, cookies, host_order, runtime_requests};
 
 /// What `darter status` shows as the host of an unidentified request whose URL is only a path.
 const UNKNOWN_HOST: &str = "a registry without a name";
@@ -126,6 +126,13 @@ impl Pipeline {
         inbound: &Inbound,
     ) -> Response<ResponseBody> {
         self.identifier.normalize(&mut head, inbound);
+        if inbound.is_addressed_to_agent(&head) && !inbound.endpoints_only {
+            let upstream = &self.services().upstream;
+            if let Some(redirect) = host_order::redirect_to_registry(&head.uri, upstream) {
+                return redirect;
+            }
+            host_order::mark_last_resort(&mut head);
+        }
         if let Some(reply) = self.hub_url_reply(&head, inbound) {
             return reply.response;
         }

@@ -1,6 +1,6 @@
 //! Plans the files that make containerd pull through the agent. Each registry gets a `hosts.toml`
-//! that lists the agent first and falls back to the registry. On k3s and RKE2, a registry may get
-//! an entry in `registries.yaml` instead.
+//! that lists the agent first, then the registry, and then the agent as the last resort. On k3s and
+//! RKE2, a registry may get an entry in `registries.yaml` instead.
 //!
 //! - `settings` reads containerd's configuration. `lookup` has the directories in which containerd
 //!   looks for `hosts.toml`, and `system` finds them for the host's own containerd.

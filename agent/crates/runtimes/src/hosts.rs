@@ -20,6 +20,7 @@ use darter_tools::atomic_file;
 use http::Uri;
 use toml_edit::{Array, DocumentMut, Item, Table, Value, value};
 
+use super::last_resort;
 use super::read::parse_toml;
 use super::root::FsRoot;
 
@@ -240,7 +241,7 @@ pub(super) fn registry_of_folder(folder: &Path) -> Option<HostPort> {
 
 /// Returns the URL and the settings of each host, in the order in which containerd tries them. The
 /// top-level `server` comes last. Its URL is empty if the file does not set it, which means the
-/// registry itself.
+/// registry itself. The hosts of `last_resort` are left out, since they only repeat others.
 pub(super) fn hosts_in_order(document: &DocumentMut) -> Vec<(&str, &Table)> {
     let hosts = document
         .get("host")
@@ -252,6 +253,7 @@ pub(super) fn hosts_in_order(document: &DocumentMut) -> Vec<(&str, &Table)> {
         .and_then(Item::as_str)
         .unwrap_or_default();
     hosts
+        .filter(|(url, _)| !last_resort::is_added_host(url))
         .filter_map(|(url, host)| Some((url, host.as_table()?)))
         .chain([(server, document.as_table())])
         .collect()
@@ -280,4 +282,23 @@ pub(super) fn api_base_url(url: &str, host: &Table) -> Option<Uri> {
         .path_and_query(path)
         .build()
         .ok()
+}
+
+/// Returns whether a host has a capability. An entry that lists no capabilities has all of them.
+pub(super) fn has_capability(entry: &Table, capability: &str) -> bool {
+    let listed = entry
+        .get("capabilities")
+        .and_then(Item::as_array)
+        .filter(|listed| !listed.is_empty());
+    listed.is_none_or(|listed| {
+        let mut names = listed.iter().filter_map(|name| name.as_str());
+        names.any(|name| name.eq_ignore_ascii_case(capability))
+    })
+}
+
+/// Returns the paths in a host's setting `ca`, which is a list or a single path.
+pub(super) fn ca_files(host: &Table) -> impl Iterator<Item = &str> {
+    let ca = host.get("ca").and_then(Item::as_value);
+    let list = ca.and_then(|ca| ca.as_array()).into_iter().flatten();
+    list.chain(ca).filter_map(|path| path.as_str())
 }

@@ -31,6 +31,7 @@ mod docker;
 mod flavour;
 // Finds and reads containerd's `hosts.toml` files.
 mod hosts;
+mod last_resort;
 // The names of registries and the agent's address, as a runtime's files spell them.
 mod names;
 pub mod pod;

@@ -30,7 +30,8 @@ use toml_edit::{DocumentMut, Item, Table, value};
 use super::args::{ContainerdFlavour, command_line_name};
 use super::desired::DesiredFile;
 use super::hosts::{HOSTS_FILE, HostsConfig, api_base_url, hosts_in_order};
-use super::names::registry_name;
+use super::last_resort;
+use super::names::{registry_name, server_url};
 use super::problem::{LikelyCause, Problem};
 use super::read::parse_yaml;
 use super::setup::{RuntimePlan, RuntimeSetup};
@@ -138,21 +139,17 @@ pub(super) fn plan(
         plan.tls
             .add_from_tls_table(host, |key| server_settings["tls"][key].as_str());
     }
-    let certs_folder = generated_folder(kind).join("certs.d");
     for host in registries {
         // If the closure fails, the plan lists this registry as refused, and the loop goes on.
         plan.add_or_refuse_registry(setup, host, |plan| {
-            let name = registry_name(host);
-            if let Ok(hosts) =
-                HostsConfig::find(&setup.host_fs, &certs_folder, NO_FURTHER_FOLDERS, &name)
-            {
+            if let Ok(hosts) = generated_settings(setup, kind, host) {
                 check_no_embedded_mirror(&hosts)?;
             }
             if let Some(file) = plan_hosts_file(setup, kind, &yaml_settings, host)? {
                 plan.files.push(file);
                 return Ok(());
             }
-            let changed_text = with_agent(setup, &path, &text, host, plan)?;
+            let changed_text = with_agent(setup, kind, &text, host, plan)?;
             // A file is *partly owned* if others may edit it too, and *wholly owned* if all its
             // contents come from this command.
             let file = DesiredFile::partly_owned(&path, changed_text, PUBLIC_MODE);
@@ -186,16 +183,16 @@ pub(super) fn plan(
     Ok(plan)
 }
 
-/// Returns the `text` of `registries.yaml` with the agent as the first endpoint of the registry
-/// `host`. Returns `text` unchanged if that registry's entry already has the agent among its
-/// endpoints. Adds to `plan` the notes about settings that the agent does not support.
+/// Returns the `text` of `registries.yaml` with the agent as the first and the last endpoint of the
+/// registry `host`. Adds to `plan` the notes about settings that the agent does not support.
 fn with_agent(
     setup: &RuntimeSetup<'_>,
-    path: &Path,
+    kind: ContainerdFlavour,
     text: &str,
     host: &HostPort,
     plan: &mut RuntimePlan,
 ) -> anyhow::Result<String> {
+    let path = &registries_yaml_path(kind);
     let agent_url = setup.agent_url();
     if let Some(cert) = setup.agent_cert_file() {
         let agent_address = setup.proxy_address();
@@ -229,11 +226,10 @@ fn with_agent(
     // `rewrite` changes the repository names in the requests to all endpoints, including the agent.
     // The agent passes the changed names on to `upstream`. Those names are right for the operator's
     // mirror, but wrong for the registry itself.
-    if !upstream.is_operator_mirror
-        && effective_entry
-            .get("rewrite")
-            .is_some_and(|rewrite| !rewrite.is_null())
-    {
+    let has_rewrite = effective_entry
+        .get("rewrite")
+        .is_some_and(|rewrite| !rewrite.is_null());
+    if has_rewrite && !upstream.is_operator_mirror {
         bail!(
             "{} has a `rewrite` setting for {name}, which would change the agent's requests to the \
                  registry. Leave {name} out by listing the other registries with --registry",
@@ -242,16 +238,34 @@ fn with_agent(
     }
     plan.notes.extend(upstream.notes);
     let mut endpoints = endpoint_urls(&effective_entry);
-    if endpoint_urls(&registry_entry).contains(&agent_url) {
+    endpoints.retain(|url| !is_agent_endpoint(url, &agent_url));
+    // The distribution tries the registry only after all endpoints, which is too late.
+    let is_registry_listed = endpoints
+        .iter()
+        .any(|url| upstream::resolves_at_registry(url, &Table::new(), host));
+    let last_resort = last_resort::url(&agent_url);
+    let later_endpoints = if is_registry_listed || !may_contact_registry(setup, kind, host) {
+        vec![last_resort]
+    } else if has_rewrite {
+        plan.notes.push(format!(
+            "tags of {name} are not served in an outage, because the registry cannot be listed \
+             before the agent's last entry: `rewrite` would apply to it too"
+        ));
+        Vec::new()
+    } else {
+        vec![server_url(host, &setup.config), last_resort]
+    };
+    endpoints.insert(0, agent_url.clone());
+    endpoints.extend_from_slice(&later_endpoints);
+    if endpoint_urls(&registry_entry) == endpoints {
         return Ok(text.to_owned());
     }
-    endpoints.insert(0, agent_url.clone());
     let mut entry = effective_entry;
     entry.insert("endpoint".to_owned(), json!(endpoints));
     let changed_text = if registry_entry.is_empty() {
         with_mirrors_entry(text, &name, &entry)
     } else {
-        with_endpoint(text, &name, &agent_url)
+        with_endpoints(text, &name, &agent_url, &later_endpoints)
     };
     let entry_yaml = render_entry("  ", &name, &entry);
     // The edit of the text is only accepted if it parses to exactly the intended settings.
@@ -264,11 +278,39 @@ fn with_agent(
         .filter(|text| parse_yaml(path, text).is_ok_and(|settings| settings == intended_settings))
         .with_context(|| {
             format!(
-                "{} cannot be edited automatically. Add the agent there by hand, before other \
-                     endpoints, and run this again:\nmirrors:\n{entry_yaml}",
+                "{} cannot be edited automatically. Give the registry this entry there by hand, \
+                     and run this again:\nmirrors:\n{entry_yaml}",
                 path.display()
             )
         })
+}
+
+fn is_agent_endpoint(url: &str, agent_url: &str) -> bool {
+    upstream::is_agent(url, agent_url) || last_resort::is_added_host(url)
+}
+
+/// Returns the settings that the distribution has generated for the registry `host`.
+fn generated_settings(
+    setup: &RuntimeSetup<'_>,
+    kind: ContainerdFlavour,
+    host: &HostPort,
+) -> anyhow::Result<HostsConfig> {
+    let certs_folder = generated_folder(kind).join("certs.d");
+    let name = registry_name(host);
+    HostsConfig::find(&setup.host_fs, &certs_folder, NO_FURTHER_FOLDERS, &name)
+}
+
+/// Returns whether containerd falls back to the registry, which the distribution's option
+/// `disable-default-registry-endpoint` forbids.
+fn may_contact_registry(
+    setup: &RuntimeSetup<'_>,
+    kind: ContainerdFlavour,
+    host: &HostPort,
+) -> bool {
+    generated_settings(setup, kind, host).is_ok_and(|settings| {
+        let mut hosts = hosts_in_order(&settings.document).into_iter();
+        hosts.any(|(url, entry)| upstream::resolves_at_registry(url, entry, host))
+    })
 }
 
 /// Returns whether the distribution has already generated containerd's files with the agent for the
@@ -277,13 +319,7 @@ fn is_in_effect(setup: &RuntimeSetup<'_>, kind: ContainerdFlavour, host: &HostPo
     let root = &setup.host_fs;
     let folder = generated_folder(kind);
     let agent_url = setup.agent_url();
-    let certs_folder = folder.join("certs.d");
-    let hosts = HostsConfig::find(
-        root,
-        &certs_folder,
-        NO_FURTHER_FOLDERS,
-        &registry_name(host),
-    );
+    let hosts = generated_settings(setup, kind, host);
     let config = root.read(&folder.join("config.toml")).ok().flatten();
     hosts.is_ok_and(|hosts| hosts.document.to_string().contains(&agent_url))
         || config.is_some_and(|text| text.contains(&agent_url))
@@ -292,7 +328,7 @@ fn is_in_effect(setup: &RuntimeSetup<'_>, kind: ContainerdFlavour, host: &HostPo
 /// Plans a registry's own `hosts.toml`. `settings` is the parsed `registries.yaml`. Returns `None`
 /// if the registry has to be configured in `registries.yaml` instead: if the registry or `*` is
 /// listed under `mirrors` or `configs`, if containerd has no `config_path` and so reads no
-/// `hosts.toml`, or if the `hosts.toml` exists and differs from the planned one.
+/// `hosts.toml`, or if somebody else has written the `hosts.toml`.
 fn plan_hosts_file(
     setup: &RuntimeSetup<'_>,
     kind: ContainerdFlavour,
@@ -315,22 +351,17 @@ fn plan_hosts_file(
     }
     let path = folder.join("certs.d").join(&registry_name).join(HOSTS_FILE);
     let mut document = DocumentMut::new();
-    document.insert(
-        "server",
-        value(super::names::server_url(host, &setup.config)),
-    );
+    document.insert("server", value(server_url(host, &setup.config)));
     let upstream_host = upstream::find(setup, &path, &document, host)?;
     let agent = agent_entry(&upstream_host, setup.agent_cert_file());
     let mut hosts = Table::new();
     hosts.set_implicit(true);
     hosts.insert(&setup.agent_url(), Item::Table(agent));
     document.insert("host", Item::Table(hosts));
-    let text = document.to_string();
-    let existing = setup.host_fs.read(&path)?;
-    if existing.is_some_and(|existing| existing != text) {
-        return Ok(None);
-    }
-    Ok(Some(DesiredFile::wholly_owned(path, text)))
+    last_resort::append(&mut document, &setup.agent_url());
+    let file = DesiredFile::wholly_owned(path, document.to_string());
+    let may_write = setup.change_record.check_may_write(&setup.host_fs, &file);
+    Ok(may_write.is_ok().then_some(file))
 }
 
 /// Returns a value as a YAML mapping. A missing value counts as empty. `path` names the file in the
@@ -431,10 +462,10 @@ fn with_mirrors_entry(text: &str, name: &str, entry: &Map<String, Value>) -> Opt
     Some(lines.concat())
 }
 
-/// Returns `text` with `url` as the first endpoint of the registry `name`, or `None` if the lines
-/// of its `endpoint` list are not found.
-fn with_endpoint(text: &str, name: &str, url: &str) -> Option<String> {
-    let mut lines: Vec<&str> = text.split_inclusive('\n').collect();
+/// Returns `text` with the operator's endpoints of the registry `name` between `agent_url` and
+/// `later`, or `None` if the lines of its `endpoint` list are not found.
+fn with_endpoints(text: &str, name: &str, agent_url: &str, later: &[String]) -> Option<String> {
+    let lines: Vec<&str> = text.lines().collect();
     // Returns the index of the first line after `start` that has `key`.
     let key_after =
         |start: usize, key: &str| (start + 1..lines.len()).find(|index| is_key(lines[*index], key));
@@ -443,9 +474,25 @@ fn with_endpoint(text: &str, name: &str, url: &str) -> Option<String> {
     let endpoint_key_index = key_after(registry_index, "endpoint")?;
     let first_url_index =
         (endpoint_key_index + 1..lines.len()).find(|index| has_content(lines[*index]))?;
-    let added = format!("{}- \"{url}\"\n", indentation(lines.get(first_url_index)?));
-    lines.insert(first_url_index, &added);
-    Some(lines.concat())
+    let item_start = format!("{}- ", indentation(lines[first_url_index]));
+    let last_url_index = (first_url_index..lines.len())
+        .filter(|index| has_content(lines[*index]))
+        .take_while(|index| lines[*index].starts_with(&item_start))
+        .last()?;
+    let is_operators = |line: &&&str| {
+        let item = line.strip_prefix(&item_start).unwrap_or_default();
+        let url = item.split_whitespace().next().unwrap_or_default();
+        !is_agent_endpoint(url.trim_matches(['"', '\'']), agent_url)
+    };
+    let as_line = |line: &&str| format!("{line}\n");
+    let as_item = |url: &str| format!("{item_start}\"{url}\"\n");
+    let listed = lines[first_url_index..=last_url_index].iter();
+    let mut changed: String = lines[..first_url_index].iter().map(as_line).collect();
+    changed += &as_item(agent_url);
+    changed.extend(listed.filter(is_operators).map(as_line));
+    changed.extend(later.iter().map(|url| as_item(url)));
+    changed.extend(lines[last_url_index + 1..].iter().map(as_line));
+    Some(changed)
 }
 
 /// Returns whether a line is `key:`, with or without quotes, and has no value.

@@ -36,6 +36,17 @@ const OTHERS: &str = "# ours\nserver = \"https://registry.example.org\"\n\n# fir
      [host.\"https://a.example\"]\n  capabilities = [\"pull\"] # only\n  \
      [host.\"https://a.example\".header]\n    x-token = \"secret\"\n";
 
+const AGENT: &str = "http://127.0.0.1:65001";
+
+/// Returns the `hosts.toml` for a registry that had none.
+fn new_hosts_file(server: &str) -> String {
+    include_str!("../../../../deploy/node/containerd/hosts.toml")
+        .lines()
+        .filter(|line| !line.starts_with('#'))
+        .map(|line| line.replace("https://registry.example.org", server) + "\n")
+        .collect()
+}
+
 struct NodeFixture {
     folder: TempDir,
     root: FsRoot,

@@ -19,7 +19,7 @@ use darter_config::host::local_address;
 use darter_config::imported_cas::{self, ListedCa};
 use darter_config::{Config, HostPort, RegistryConfig};
 use darter_tools::{atomic_file, keys};
-use toml_edit::{DocumentMut, Item, Value};
+use toml_edit::DocumentMut;
 
 use super::args::{RuntimeKind, command_line_name};
 use super::hosts::{self, AGENT_CERT_FILE, HostsConfig, api_base_url, hosts_in_order};
@@ -107,10 +107,7 @@ impl RuntimeTls {
             let Some(server) = server.filter(Server::is_https) else {
                 continue;
             };
-            // `ca` is a list of paths or a single one.
-            let ca = table.get("ca").and_then(Item::as_value);
-            let list = ca.and_then(Value::as_array).into_iter().flatten();
-            for file in list.chain(ca).filter_map(Value::as_str) {
+            for file in hosts::ca_files(table) {
                 self.cas.push((server.clone(), folder.join(file)));
             }
             // `client` names a client certificate.

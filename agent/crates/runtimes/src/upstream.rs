@@ -16,9 +16,9 @@ use anyhow::bail;
 use darter_common::url;
 use darter_config::HostPort;
 use http::Uri;
-use toml_edit::{DocumentMut, InlineTable, Item, Table, value};
+use toml_edit::{DocumentMut, InlineTable, Table, value};
 
-use super::hosts::{api_base_url, hosts_in_order};
+use super::hosts::{api_base_url, has_capability, hosts_in_order};
 use super::names::{registry_name, same_registry};
 use super::problem::Problem;
 use super::setup::RuntimeSetup;
@@ -153,7 +153,7 @@ pub(super) fn find(
 }
 
 /// Returns whether a host's URL in a `hosts.toml` names the agent. The URL may end in `/v2`.
-fn is_agent(url: &str, agent_url: &str) -> bool {
+pub(super) fn is_agent(url: &str, agent_url: &str) -> bool {
     url.trim_end_matches('/').trim_end_matches("/v2") == agent_url
 }
 
@@ -205,20 +205,8 @@ pub(super) fn skips_verify(entry: &Table) -> bool {
         .is_some_and(|setting| setting.as_bool() != Some(false))
 }
 
-/// Returns whether a host has a capability. An entry that lists no capabilities has all of them.
-fn has_capability(entry: &Table, capability: &str) -> bool {
-    let listed = entry
-        .get("capabilities")
-        .and_then(Item::as_array)
-        .filter(|listed| !listed.is_empty());
-    listed.is_none_or(|listed| {
-        let mut names = listed.iter().filter_map(|name| name.as_str());
-        names.any(|name| name.eq_ignore_ascii_case(capability))
-    })
-}
-
 /// Returns whether an entry lets containerd resolve tags at the registry itself.
-fn resolves_at_registry(url: &str, entry: &Table, registry: &HostPort) -> bool {
+pub(super) fn resolves_at_registry(url: &str, entry: &Table, registry: &HostPort) -> bool {
     url.is_empty()
         || has_capability(entry, "resolve")
             && api_base_url(url, entry)

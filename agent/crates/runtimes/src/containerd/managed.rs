@@ -4,6 +4,7 @@
 use std::path::Path;
 
 use crate::hosts::{HOSTS_FILE, registry_of_folder};
+use crate::last_resort;
 use crate::problem::{LikelyCause, Problem};
 use crate::setup::{RuntimePlan, RuntimeSetup};
 use crate::upstream::host_before_agent;
@@ -17,7 +18,7 @@ struct ManagedSystem {
     config_file: &'static str,
     /// The generated directory with each registry's `hosts.toml`.
     hosts_dir: &'static str,
-    /// The instructions for adding a mirror. `URL` is a placeholder for the agent's URL.
+    /// The instructions for adding a mirror. `LIST` is a placeholder for the endpoints.
     remedy: &'static str,
 }
 
@@ -29,7 +30,7 @@ const SYSTEMS: [ManagedSystem; 2] = [
         hosts_dir: "/etc/cri/conf.d/hosts",
         remedy: "add this to the machine's configuration, but only with Talos 1.9 or later:\n\
                machine:\n  registries:\n    mirrors:\n      \
-               \"*\": {endpoints: [\"URL\"]}",
+               \"*\": {endpoints: LIST}",
     },
     ManagedSystem {
         name: "Bottlerocket",
@@ -38,7 +39,7 @@ const SYSTEMS: [ManagedSystem; 2] = [
         // This is containerd's `certs.d`. Despite its name, it also has the `hosts.toml` files.
         hosts_dir: super::settings::CERTS_DIR,
         remedy: "add this to the node's user data:\n[[settings.container-registry.mirrors]]\n\
-               registry = \"*\"\nendpoint = [\"URL\"]",
+               registry = \"*\"\nendpoint = LIST",
     },
 ];
 
@@ -49,12 +50,12 @@ const SYSTEMS: [ManagedSystem; 2] = [
 /// agent. That host lacks the test's image, but would serve real ones.
 pub(super) fn plan(setup: &RuntimeSetup<'_>) -> Option<RuntimePlan> {
     let fs_root = &setup.host_fs;
-    let url = setup.agent_url();
+    let endpoints = last_resort::endpoint_list(&setup.agent_url());
     let is_running =
         |system: &&ManagedSystem| fs_root.rooted_path(Path::new(system.marker_path)).exists();
     let system = SYSTEMS.iter().find(is_running)?;
     let name = system.name;
-    let remedy = system.remedy.replace("URL", &url);
+    let remedy = system.remedy.replace("LIST", &endpoints);
     let mut plan = RuntimePlan {
         // This text replaces the usual instructions for making the written files take effect.
         next_steps: Some(format!(

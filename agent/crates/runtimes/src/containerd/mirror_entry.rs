@@ -14,7 +14,7 @@ use crate::hosts::{DEFAULT_FOLDER, HOSTS_FILE, HostsConfig};
 use crate::names::{registry_name, server_url};
 use crate::setup::{RuntimePlan, RuntimeSetup};
 use crate::upstream::agent_entry;
-use crate::{rancher, upstream};
+use crate::{last_resort, rancher, upstream};
 
 /// Adds the files of one registry to `plan`.
 pub(super) fn plan_registry_files(
@@ -33,6 +33,7 @@ pub(super) fn plan_registry_files(
     // copied into a new directory for this registry. An inherited entry for the agent may have been
     // made for other registries, so it is removed, and this registry gets a new one.
     if hosts.inherited_from().is_some() {
+        last_resort::remove(&mut hosts.document);
         hosts.remove_host(&setup.agent_url());
     }
     let inherited_from = if hosts.document.is_empty() {
@@ -65,6 +66,7 @@ fn plan_hosts_file_with_agent(
 ) -> anyhow::Result<()> {
     let path = hosts.folder_to_write.join(HOSTS_FILE);
     let mut document = hosts.document;
+    last_resort::remove(&mut document);
     let agent_url = setup.agent_url();
     // A new file gets the key `server`, the registry's own URL, only if the arguments or the
     // agent's configuration name the registry. For any other registry, the configuration does not
@@ -96,6 +98,9 @@ fn plan_hosts_file_with_agent(
              it. Configure the node again when that login or the cluster's secret changes",
             path.display()
         ));
+    }
+    if !upstream.client_has_no_fallback {
+        last_resort::append(&mut document, &agent_url);
     }
     let text = document.to_string();
     if let Some(first) = upstream::host_before_agent(&text, &agent_url) {

@@ -12,6 +12,7 @@ use toml_edit::DocumentMut;
 use super::credentials::ContainerdCredentials;
 use super::lookup::HostsLookup;
 use super::settings::{ContainerdSettings, RESTART_COMMAND};
+use crate::last_resort;
 use crate::names::registry_name;
 use crate::problem::Problem;
 use crate::setup::{RuntimeSetup, UNNAMED_REGISTRIES_LABEL};
@@ -85,11 +86,12 @@ pub(super) fn hosts_lookup_if_table_suffices(
         }));
     }
     let plugin = file.registry_plugin_name();
+    let endpoints = last_resort::endpoint_list(&url);
     let mut lines = String::new();
     for name in &lacking_agent {
         let _ = write!(
             lines,
-            "\n[plugins.\"{plugin}\".registry.mirrors.\"{name}\"]\nendpoint = [\"{url}\"]"
+            "\n[plugins.\"{plugin}\".registry.mirrors.\"{name}\"]\nendpoint = {endpoints}"
         );
     }
     // With these lines appended, the file is invalid TOML if `registry.mirrors` is an inline table,

@@ -25,9 +25,9 @@ use crate::hosts::{
 };
 use crate::names::registry_name;
 use crate::problem::Problem;
-use crate::rancher;
 use crate::setup::{RuntimePlan, RuntimeSetup};
 use crate::upstream::{self, agent_entry};
+use crate::{last_resort, rancher};
 
 /// Paths that show that a host has dockerd.
 const DOCKER_PATHS: [&str; 2] = ["/run/docker.sock", "/var/lib/docker"];
@@ -113,12 +113,14 @@ pub(super) fn plan(
         &upstream::default_upstream_host(&default_settings.document),
         setup.agent_cert_file(),
     );
+    last_resort::remove(&mut default_settings.document);
     insert_agent_entry_first(
         &default_hosts_file,
         &mut default_settings.document,
         &agent_url,
         entry,
     )?;
+    last_resort::append(&mut default_settings.document, &agent_url);
     let text = default_settings.document.to_string();
     plan.files.push(DesiredFile::partly_owned(
         default_hosts_file,

@@ -3,18 +3,13 @@
 use super::*;
 
 #[test]
-fn containerd_asks_the_agent_and_then_the_registry() {
+fn containerd_asks_the_agent_then_the_registry_and_then_the_agent() {
     let stage = NodeFixture::new();
     assert_eq!(
         stage.run(RuntimeKind::Containerd, CONFIG, &[]).unwrap(),
         ["written"; 4]
     );
-    let expected = |server: &str| {
-        format!(
-            "server = \"{server}\"\n\n[host.\"http://127.0.0.1:65001\"]\ncapabilities = [\"pull\", \
-             \"resolve\"]\n"
-        )
-    };
+    let expected = new_hosts_file;
     assert_eq!(stage.read(HOSTS), expected("https://registry.example.org"));
     assert_eq!(
         stage.read("/etc/containerd/certs.d/10.77.0.1:5000/hosts.toml"),
@@ -27,6 +22,63 @@ fn containerd_asks_the_agent_and_then_the_registry() {
         stage.read("/etc/containerd/certs.d/docker.io/hosts.toml"),
         expected("https://registry-1.docker.io")
     );
+}
+
+/// Returns the URLs under `host` in the order of the file, and the whole file.
+fn listed_hosts(text: &str) -> (Vec<&str>, toml_edit::DocumentMut) {
+    let urls = text
+        .lines()
+        .filter_map(|line| line.strip_prefix("[host.\"")?.strip_suffix("\"]"));
+    (urls.collect(), text.parse().unwrap())
+}
+
+#[test]
+fn the_last_resort_follows_all_hosts_and_has_the_settings_of_the_first_entry() {
+    let stage = NodeFixture::new();
+    let registry = "ca = 'own.crt' # ours\ncapabilities = ['pull', 'push']\n";
+    stage.write(HOSTS, &format!("{registry}{OTHERS}[header]\nx = 'y'\n"));
+    let run = || stage.run(RuntimeKind::Containerd, VIA, &["registry.example.org"]);
+    // The registry resolves no tag, so the first entry is the last resort already.
+    run().unwrap();
+    assert_eq!(
+        listed_hosts(&stage.read(HOSTS)).0,
+        [AGENT, "https://a.example"]
+    );
+
+    stage.write(
+        HOSTS,
+        &stage.read(HOSTS).replace("'push'", "'resolve', 'push'"),
+    );
+    run().unwrap();
+    let text = stage.read(HOSTS);
+    let (urls, file) = listed_hosts(&text);
+    let repeated = "https://registry.example.org#before-last-resort";
+    let last = format!("{AGENT}/last-resort/v2");
+    assert_eq!(urls, [AGENT, "https://a.example", repeated, &last]);
+    assert_eq!(
+        file["host"][&last].to_string(),
+        file["host"][AGENT].to_string()
+    );
+    assert_eq!(
+        file["host"][repeated].to_string(),
+        "ca = 'own.crt'\ncapabilities = [\"pull\", \"resolve\"]\nheader = { x = 'y' }\n"
+    );
+    assert!(run().unwrap().iter().all(|done| *done == "unchanged"));
+}
+
+#[test]
+fn a_file_without_a_server_reaches_the_registry_by_a_redirect() {
+    let stage = NodeFixture::new();
+    let default = "/etc/containerd/certs.d/_default/hosts.toml";
+    stage.write(default, "ca = 'own.crt'\nskip_verify = true\n");
+    stage.run(RuntimeKind::Containerd, "", &[]).unwrap();
+    let text = stage.read(default);
+    let (urls, file) = listed_hosts(&text);
+    let redirect = format!("{AGENT}/to-registry/v2");
+    assert_eq!(urls, [AGENT, &redirect, &format!("{AGENT}/last-resort/v2")]);
+    let redirect = &file["host"][&redirect];
+    assert_eq!(redirect["ca"][0].as_str(), Some("own.crt"));
+    assert!(redirect.get("skip_verify").is_none());
 }
 
 /// Another host's containerd may read a directory list as one path.

@@ -18,7 +18,6 @@ pub(super) const CERTS: &str = "/etc/containerd/certs.d";
 const SOCKET: &str = "/run/containerd/containerd.sock";
 const CRI: &str = "plugins.\"io.containerd.grpc.v1.cri\"";
 const IMAGES: &str = "plugins.\"io.containerd.cri.v1.images\"";
-const AGENT: &str = "http://127.0.0.1:65001";
 
 /// Returns a main file that sets `config_path`.
 pub(super) fn main_file(more: &str) -> String {
@@ -120,8 +119,8 @@ fn without_names_all_registries_are_covered() {
     node.write(&format!("{CERTS}/own.example/ca.crt"), "");
     let before = node.everything();
     node.run(RuntimeKind::Containerd, "", &[]).unwrap();
-    let default = format!("[host.\"{AGENT}\"]\ncapabilities = [\"pull\", \"resolve\"]\n");
-    assert_eq!(node.hosts_file("_default"), default);
+    let default = node.hosts_file("_default");
+    assert!(default.starts_with(&format!("[host.\"{AGENT}\"]")));
     let misread = format!("{CERTS}:/etc/docker/certs.d/_default/hosts.toml");
     assert_eq!(node.read(&misread), default);
     // Each registry keeps its certificates and its mirror.

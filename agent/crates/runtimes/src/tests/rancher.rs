@@ -15,36 +15,41 @@ fn stage(text: Option<&str>) -> NodeFixture {
 
 #[test]
 fn lines_are_added_to_the_k3s_registries_file() {
-    let agent = "\"http://127.0.0.1:65001\"";
+    let items = |indent: &str, registry: &str| {
+        format!("{indent}- \"{AGENT}\"\n{indent}{registry}\n{indent}- \"{AGENT}/last-resort/v2\"\n")
+    };
+    let hub = "- \"https://registry-1.docker.io\"";
+    let entry = format!(
+        "mirrors:\n  \"docker.io\":\n    endpoint:\n{}",
+        items("      ", hub)
+    );
+    let listed = "mirrors:\n  'docker.io':\n    endpoint:\n    # itself\n";
+    let with_own_line = format!("{listed}{}", items("    ", "- docker.io # last"));
     for (there, expected) in [
-        (
-            None,
-            format!("mirrors:\n  \"docker.io\":\n    endpoint:\n      - {agent}\n"),
-        ),
-        (
-            Some("mirrors:\n  docker.io:\n"),
-            format!("mirrors:\n  \"docker.io\":\n    endpoint:\n      - {agent}\n"),
-        ),
+        (None, entry.clone()),
+        (Some("mirrors:\n  docker.io:\n"), entry.clone()),
         (
             Some("# ours\nconfigs: {}"),
-            format!(
-                "# ours\nconfigs: {{}}\nmirrors:\n  \"docker.io\":\n    endpoint:\n      - \
-                 {agent}\n"
-            ),
+            format!("# ours\nconfigs: {{}}\n{entry}"),
         ),
         (
             Some("mirrors:\n    # theirs\n    quay.io:\n        endpoint: [https://quay.io]\n"),
             format!(
-                "mirrors:\n    \"docker.io\":\n      endpoint:\n        - {agent}\n    # \
-                 theirs\n    quay.io:\n        endpoint: [https://quay.io]\n"
+                "mirrors:\n    \"docker.io\":\n      endpoint:\n{}    # theirs\n    quay.io:\n        \
+                 endpoint: [https://quay.io]\n",
+                items("        ", hub)
             ),
         ),
         (
-            Some("mirrors:\n  'docker.io':\n    endpoint:\n    # itself\n    - docker.io # last\n"),
-            format!(
-                "mirrors:\n  'docker.io':\n    endpoint:\n    # itself\n    - {agent}\n    - \
-                 docker.io # last\n"
-            ),
+            Some(&format!("{listed}    - docker.io # last\n")),
+            with_own_line,
+        ),
+        // Release 0.5.0 has added the agent.
+        (
+            Some(&format!(
+                "{listed}    - \"http://127.0.0.1:65001\"\n# end\n"
+            )),
+            format!("{listed}{}# end\n", items("    ", hub)),
         ),
     ] {
         let stage = stage(there);
@@ -84,11 +89,7 @@ fn a_registry_unknown_to_k3s_needs_no_restart() {
         ["written"; 2]
     );
     let own = stage.read("/var/lib/rancher/k3s/agent/etc/containerd/certs.d/docker.io/hosts.toml");
-    assert_eq!(
-        own,
-        "server = \"https://registry-1.docker.io\"\n\n[host.\"http://127.0.0.1:65001\"]\n\
-         capabilities = [\"pull\", \"resolve\"]\n"
-    );
+    assert_eq!(own, new_hosts_file("https://registry-1.docker.io"));
     // k3s generates this registry's file itself, from `registries.yaml`.
     assert!(
         stage.read(HOSTS_FILE).contains("harbor.example")
