@@ -1,12 +1,8 @@
 //! The verdict on an upstream, which decides whether the cluster may serve stale responses. A
 //! *stale response* is built from what the upstream has served earlier.
 //!
-//! A client can provoke failures, so its own [`Attempts`] show at most a *limit*: the upstream
-//! fails that client and serves others. A limit may show as 429s, as other failures or as silence,
-//! and [`ObservedRateLimit`] records all three kinds.
-//!
-//! A *probe* is the agent's own request, sent only to see whether the upstream responds. Only
-//! probes, in [`UpstreamHealth`], show that the upstream is down for everybody.
+//! A client can provoke failures and rate limits, so its own [`Attempts`] show no outage. Only
+//! *probes* do: the agent's own requests, whose results are in [`UpstreamHealth`].
 //!
 //! The `timeout` in this module is how long an upstream may be silent before it counts as down. It
 //! is shorter than the client's own timeout.
@@ -25,8 +21,7 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// This many consecutive failures confirm a [`Streak`], if they span at least [`FAILING_TIME_MIN`].
 const FAILURES_MIN: u32 = 3;
 
-/// How long a series of failures must have lasted before `FAILURES_MIN` failures confirm an outage
-/// or a rate limit.
+/// How long a series of failures must have lasted before `FAILURES_MIN` failures confirm it.
 const FAILING_TIME_MIN: Duration = Duration::from_secs(4);
 
 /// An upstream that is silent for this long is suspect, and is probed.
@@ -48,11 +43,6 @@ const EXTENDED_HANG_WAIT_DIVISOR: u32 = 8;
 /// The longest interval between two probes of an upstream that no client currently needs.
 const PROBE_INTERVAL_MAX: Duration = Duration::from_secs(30);
 
-/// How long an [`ObservedRateLimit`] that showed as failures, and not as silence, also applies to
-/// the client's next requests. One that showed as silence has no expiry in this module. The proxy
-/// forgets it after its own `RATE_LIMIT_TTL`, or once the upstream responds to the client.
-const LIMIT_TTL: Duration = Duration::from_secs(5);
-
 /// The state of an upstream, for one request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
@@ -60,18 +50,8 @@ pub enum Verdict {
     Healthy,
     /// It has failed, or the request has waited for `SUSPECT_AFTER`. It may still respond.
     Suspect,
-    /// It responds to others, but keeps failing this client.
-    Limiting,
     /// It keeps failing the agent's probes too.
     Down,
-}
-
-impl Verdict {
-    /// Returns whether the cluster may serve a stale response.
-    #[must_use]
-    pub fn allows_stale_response(self) -> bool {
-        matches!(self, Self::Limiting | Self::Down)
-    }
 }
 
 /// Consecutive requests that have failed or are still without a response. A streak is *confirmed*
@@ -236,24 +216,6 @@ impl UpstreamHealth {
     }
 }
 
-/// The record of a [`Verdict::Limiting`]. With it, the client's next requests get that verdict
-/// sooner.
-#[derive(Clone, Copy, Debug)]
-pub struct ObservedRateLimit {
-    /// When the first request that has met the limit was sent.
-    since: Instant,
-    last_met_at: Instant,
-    is_silent: bool,
-}
-
-impl ObservedRateLimit {
-    /// Returns whether the limit showed as silence, and not as failures.
-    #[must_use]
-    pub fn is_silent(&self) -> bool {
-        self.is_silent
-    }
-}
-
 /// The attempts of one request on one *route*: directly to the upstream, or through a pull-through
 /// cache.
 #[derive(Clone, Copy, Debug)]
@@ -265,8 +227,6 @@ pub struct Attempts {
     may_be_outdated: bool,
     /// How long the request waits for an upstream that is known to hang.
     hang_wait: Duration,
-    /// The limit that the client's previous request has met, if that still applies.
-    earlier_limit: Option<ObservedRateLimit>,
     streak: Streak,
     next_attempt_at: Option<Instant>,
     was_last_failure_429: bool,
@@ -276,18 +236,11 @@ impl Attempts {
     /// Records the first attempt. `may_be_outdated` is true if a stale response could differ from
     /// the upstream's, as for a tag.
     #[must_use]
-    pub fn new(
-        timeout: Duration,
-        may_be_outdated: bool,
-        earlier_limit: Option<ObservedRateLimit>,
-        now: Instant,
-    ) -> Self {
+    pub fn new(timeout: Duration, may_be_outdated: bool, now: Instant) -> Self {
         let mut attempts = Self {
             timeout,
             may_be_outdated,
             hang_wait: HANG_WAIT,
-            earlier_limit: earlier_limit
-                .filter(|limit| limit.is_silent || now < limit.last_met_at + LIMIT_TTL),
             streak: Streak::new(now),
             next_attempt_at: None,
             was_last_failure_429: false,
@@ -313,26 +266,20 @@ impl Attempts {
         self.next_attempt_at = self.may_be_outdated.then_some(now + REPEAT_AFTER);
     }
 
-    /// Records that an attempt has failed, and the `pause` that the upstream has asked for. A pause
-    /// longer than `PAUSE_WAITED_MAX` ends the attempts, and so does a retry that would fall after
-    /// the timeout.
+    /// Records that an attempt has failed, and the `pause` that the upstream has asked for. A 429
+    /// ends the attempts. So does a pause longer than `PAUSE_WAITED_MAX`, or one that would last
+    /// past the timeout.
     pub fn on_failure(&mut self, pause: Duration, is_429: bool, now: Instant) {
         self.streak.on_failure(now);
         self.was_last_failure_429 = is_429;
         let next_attempt_at = now + pause.max(RETRY_INTERVAL);
-        let is_worth_waiting =
-            pause <= PAUSE_WAITED_MAX && next_attempt_at < self.started_at() + self.timeout;
-        self.next_attempt_at = Some(next_attempt_at);
+        let is_worth_waiting = !is_429
+            && pause <= PAUSE_WAITED_MAX
+            && next_attempt_at < self.started_at() + self.timeout;
+        self.next_attempt_at = is_worth_waiting.then_some(next_attempt_at);
         if !is_worth_waiting {
-            self.give_up(now);
+            self.streak.confirmed_at.get_or_insert(now);
         }
-    }
-
-    /// Ends the attempts. The verdict then treats them as having failed for long enough to show a
-    /// limit.
-    pub fn give_up(&mut self, now: Instant) {
-        self.next_attempt_at = None;
-        self.streak.confirmed_at.get_or_insert(now);
     }
 
     /// Returns whether the last failure was a 429, which only a working upstream sends.
@@ -345,35 +292,25 @@ impl Attempts {
     /// and its token service.
     #[must_use]
     pub fn verdict(&self, upstreams: &[UpstreamHealth], now: Instant) -> Verdict {
-        let has_failed = self.streak.failures > 0;
-        // An earlier limit is confirmed as soon as this request meets the same symptom: silence, or
-        // a failure.
-        let is_still_limited = |limit: ObservedRateLimit| {
-            if limit.is_silent {
-                !has_failed && now >= self.started_at() + self.hang_wait
-            } else {
-                has_failed
-            }
-        };
-        let has_failed_long_enough = self.streak.confirmation_time(self.timeout) <= now
-            || self.earlier_limit.is_some_and(is_still_limited);
-        // Failures are a limit only if the upstream is known to have worked for others since this
-        // client began to fail, in this request or an earlier one.
-        let failing_since = self.failing_since();
-        let works_for_others = self.was_last_failure_429
-            || upstreams
-                .iter()
-                .all(|upstream| upstream.has_responded_since(failing_since));
         let is_down = |upstream| self.probes_show_ongoing_outage(upstream, now);
         if !self.was_last_failure_429 && upstreams.iter().any(is_down) {
             Verdict::Down
-        } else if has_failed_long_enough && works_for_others {
-            Verdict::Limiting
-        } else if has_failed || now >= self.started_at() + SUSPECT_AFTER {
+        } else if self.streak.failures > 0 || now >= self.started_at() + SUSPECT_AFTER {
             Verdict::Suspect
         } else {
             Verdict::Healthy
         }
+    }
+
+    /// Returns whether the request has failed although all `upstreams` respond, so that waiting for
+    /// the verdict `Down` is in vain. A request whose stale response could be outdated must have
+    /// failed for as long as probes must, and any other twice.
+    #[must_use]
+    pub fn have_failed_while_up(&self, upstreams: &[UpstreamHealth], now: Instant) -> bool {
+        let responds = |upstream: &UpstreamHealth| upstream.has_responded_since(self.started_at());
+        let has_failed = self.streak.confirmation_time(self.timeout) <= now
+            || (!self.may_be_outdated && self.streak.failures > 1);
+        self.was_last_failure_429 || (has_failed && upstreams.iter().all(responds))
     }
 
     /// Returns whether the probes show `upstream` to be down, and are recent enough to rule out
@@ -417,31 +354,11 @@ impl Attempts {
         self.hang_wait = self.timeout / EXTENDED_HANG_WAIT_DIVISOR;
     }
 
-    /// Returns whether the attempts have failed only once, and no earlier limit of this client
-    /// explains that. One failure can suffice for `Limiting` or `Down`, if the upstream asks for a
-    /// pause that ends the attempts, or if probes show an outage. Such a verdict is weak, because
-    /// the outage may have ended since the last probe.
+    /// Returns whether the attempts have failed only once. That suffices for `Down` in a known
+    /// outage, which may however have ended since the last probe.
     #[must_use]
     pub fn has_single_failure(&self) -> bool {
-        self.streak.failures == 1 && self.earlier_limit.is_none()
-    }
-
-    /// Returns the `earlier_limit` for the client's next request, for use if the verdict is
-    /// [`Verdict::Limiting`].
-    #[must_use]
-    pub fn observed_rate_limit(&self, now: Instant) -> ObservedRateLimit {
-        ObservedRateLimit {
-            since: self.failing_since(),
-            last_met_at: now,
-            is_silent: self.streak.failures == 0,
-        }
-    }
-
-    /// Returns when the client's first request that has met the earlier limit was sent, or else
-    /// when this request was.
-    fn failing_since(&self) -> Instant {
-        self.earlier_limit
-            .map_or(self.started_at(), |limit| limit.since)
+        self.streak.failures == 1
     }
 
     /// Returns the next time at which an attempt is due, or the verdict may change without an

@@ -18,7 +18,6 @@ use Reaction::{Answers, Fails, Hangs, RateLimits};
 struct World {
     now: Instant,
     health: UpstreamHealth,
-    limit: Option<ObservedRateLimit>,
 }
 
 impl World {
@@ -28,15 +27,15 @@ impl World {
         Self {
             now: Instant::now(),
             health: UpstreamHealth::default(),
-            limit: None,
         }
     }
 
     /// Requests a tag. The upstream's reactions to `tries` end in one that it repeats. Returns the
-    /// verdict, which is `Healthy` if the upstream has answered, and the milliseconds until then.
+    /// verdict and the milliseconds until then. It is `Healthy` if the upstream has answered, and
+    /// `Suspect` if only the request has failed.
     fn request(&mut self, script: &[Reaction], probes: Reaction) -> (Verdict, u128) {
         let began = self.now;
-        let mut tries = Attempts::new(PATIENCE, true, self.limit, began);
+        let mut tries = Attempts::new(PATIENCE, true, began);
         tries.extend_wait_if_hanging();
         let mut sent = 0;
         loop {
@@ -58,8 +57,7 @@ impl World {
             }
             self.probe(probes);
             let verdict = tries.verdict(&[self.health], now);
-            if verdict.allows_stale_response() {
-                self.limit = (verdict == Verdict::Limiting).then(|| tries.observed_rate_limit(now));
+            if verdict == Verdict::Down || tries.have_failed_while_up(&[self.health], now) {
                 return (verdict, took);
             }
             self.now += STEP;
@@ -83,7 +81,6 @@ fn a_hiccup_is_ridden_out() {
     for (script, probes, took) in [
         (&[Fails(0), Answers][..], Answers, 1000),
         (&[Fails(0), Fails(0), Fails(0), Answers], Fails(0), 3000),
-        (&[RateLimits(8), Answers], Answers, 8000),
         (&[Fails(8), Answers], Fails(8), 8000),
         (&[Hangs, Answers], Answers, 5000),
         (&[Hangs, Hangs, Hangs, Answers], Hangs, 15_000),
@@ -99,10 +96,10 @@ fn only_probes_show_an_outage_and_only_the_first_request_waits() {
         (Fails(0), Fails(0), Verdict::Down, 4000, 0),
         (Fails(60), Fails(60), Verdict::Down, 4000, 0),
         (Hangs, Hangs, Verdict::Down, 20_000, 2500),
-        (Fails(0), Answers, Verdict::Limiting, 4000, 0),
-        (Hangs, Answers, Verdict::Limiting, 20_000, 2500),
-        (RateLimits(0), Fails(0), Verdict::Limiting, 4000, 0),
-        (RateLimits(60), Answers, Verdict::Limiting, 0, 0),
+        (Fails(0), Answers, Verdict::Suspect, 4000, 4000),
+        (Hangs, Answers, Verdict::Suspect, 20_000, 20_000),
+        (RateLimits(0), Fails(0), Verdict::Suspect, 0, 0),
+        (RateLimits(60), Answers, Verdict::Suspect, 0, 0),
     ] {
         let mut world = World::new();
         assert_eq!(world.request(&[tries], probes), (verdict, first));
@@ -114,8 +111,8 @@ fn only_probes_show_an_outage_and_only_the_first_request_waits() {
 fn a_hiccup_after_an_outage_is_ridden_out() {
     for (tries, probes) in [(Fails(0), Fails(0)), (Fails(0), Answers), (Hangs, Answers)] {
         let mut world = World::new();
-        assert!(world.request(&[tries], probes).0.allows_stale_response());
-        world.now += LIMIT_TTL;
+        assert_ne!(world.request(&[tries], probes).0, Verdict::Healthy);
+        world.now += Duration::from_secs(5);
         let result = world.request(&[Fails(0), Answers], Answers);
         assert_eq!(result, (Verdict::Healthy, 1000));
         assert_eq!(world.health.down_since(PATIENCE, world.now), None);

@@ -5,15 +5,11 @@ use http::header::{CACHE_CONTROL, PRAGMA};
 
 use crate::headers::list_elements;
 
-/// darter's own directive for requests. If the pull-through cache (`via`) that the agent asks
-/// fails, a client normally *falls back*: it asks the original registry itself. The directive says
-/// that this client will not do so. The agent then serves a stale response instead of failing the
-/// request. `darter node configure` makes containerd send the directive if containerd's
-/// `hosts.toml` rules out the fallback.
+/// darter's own directive for requests: the agent is the client's last resort, because the client
+/// has tried the registry or must not. containerd sends it for the last host of a `hosts.toml` that
+/// `darter node configure` has written, and gets no stale tag without it.
 ///
-/// This is a directive because caches and earlier releases ignore unknown directives. A new header
-/// would not do, because an agent of an earlier release would treat that unknown header as a
-/// possible credential.
+/// A header of its own would count as a credential, as every unknown header does.
 pub const NO_FALLBACK_DIRECTIVE: &str = "darter-no-fallback";
 
 /// What a request or a response allows a shared cache, such as the agent, to do.

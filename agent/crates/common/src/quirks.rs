@@ -39,6 +39,9 @@ pub enum Quirk {
     /// The client begins the pull of an image with a HEAD for the manifest. That HEAD accepts more
     /// media types than the HEAD that the client sends before a push, so the two can be told apart.
     ResolvesByHead,
+    /// The client tries the hosts of its `hosts.toml` in order, so the agent can be both the first
+    /// and the last of them.
+    TriesHostsInOrder,
     /// The client never changes a registry based on what it has read there, so an outdated digest
     /// for a tag destroys nothing.
     NeverDeletesOrRetags,
@@ -92,11 +95,20 @@ pub enum Quirk {
 const PROGRAMS: [(&str, &[Quirk]); 26] = [
     // containerd 1.7 resolves a tag with a HEAD. Only some builds put a `v` before the version.
     // <https://github.com/containerd/containerd/blob/v1.7.27/remotes/docker/resolver.go>
-    ("containerd/1.", &[NeverMixesFileVersions, StoresLayers, ResolvesByHead, NeverDeletesOrRetags]),
-    ("containerd/v1.", &[NeverMixesFileVersions, StoresLayers, ResolvesByHead, NeverDeletesOrRetags]),
+    ("containerd/1.", &[
+        NeverMixesFileVersions, StoresLayers, ResolvesByHead, NeverDeletesOrRetags,
+        TriesHostsInOrder,
+    ]),
+    ("containerd/v1.", &[
+        NeverMixesFileVersions, StoresLayers, ResolvesByHead, NeverDeletesOrRetags,
+        TriesHostsInOrder,
+    ]),
     // containerd 2 fetches its layers concurrently, and the requests arrive in any order.
     // <https://github.com/containerd/containerd/blob/v2.2.1/core/unpack/unpacker.go>
-    ("containerd/", &[NeverMixesFileVersions, StoresLayers, ResolvesByHead, NeverDeletesOrRetags, ShufflesLayers]),
+    ("containerd/", &[
+        NeverMixesFileVersions, StoresLayers, ResolvesByHead, NeverDeletesOrRetags,
+        TriesHostsInOrder, ShufflesLayers,
+    ]),
     // Docker Engine 28 consults its mirrors only for Docker Hub.
     // <https://github.com/moby/moby/blob/v28.5.2/registry/service_v2.go>
     ("docker/", &[

@@ -16,8 +16,9 @@
 //! |---|---|---|
 //! | to anonymous clients | what was confirmed by the time of the last such grant | for ever |
 //! | to credentials, for an image | that image | `login_ttl`, or for ever |
-//! | to credentials, for the repository | all its content | `login_ttl`, or a day |
-//! | to a token of unknown credentials | all the repository's content | until the token expires |
+//! | to a token of unknown credentials, for an image | that image | until the token expires |
+//! | to the node identity, for the repository | all its content | `login_ttl`, or a day |
+//! | to credentials, for a model | what was confirmed by the time of the grant | `login_ttl`, or a day |
 //!
 //! Where a row has two durations, the second applies if the operator has not set `login_ttl`.
 //! "Unknown credentials" are those that a client has exchanged for its token without the agent. A
@@ -75,6 +76,19 @@ pub struct Credentials {
     /// The hash is keyed with the cluster's secret, so there is one name for the present secret and
     /// one for each former secret.
     pub names: Vec<CredentialName>,
+    /// What their grants for the repository cover.
+    pub reach: Reach,
+}
+
+/// What a grant for a repository covers. The credentials may have been revoked unseen.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Reach {
+    /// Nothing: only the grants for single images count.
+    PulledImages,
+    /// The content that the upstream had confirmed by the time of the grant.
+    KnownAtGrant,
+    /// All content.
+    Repository,
 }
 
 /// The keyed hashes of a client's credentials under one of the cluster's secrets.
@@ -184,7 +198,7 @@ pub fn may_serve(
         return Ok(ServeReason::Public);
     }
     let mut all_credentials = request.credentials.iter();
-    if all_credentials.any(|credentials| grants.cover_credentials(credentials)) {
+    if all_credentials.any(|credentials| grants.cover_credentials(credentials, known_since)) {
         return Ok(ServeReason::Credentials);
     }
     Err(NotServed::NoGrant)
@@ -250,24 +264,36 @@ impl<F: FactLookup> Grants<'_, F> {
     /// must not cover content that the upstream first confirmed after the grant. The repository may
     /// have been made private in between.
     fn cover_anonymous_clients(&self, content_known_since: WallTime) -> bool {
-        let is_valid = |grant: &Fact| grant.confirmed_at >= content_known_since;
-        let mut anonymous = Grantee::ANONYMOUS.into_iter();
-        let no_other_refusal = WallTime::default();
-        anonymous.any(|grantee| self.has_required_grant(grantee, no_other_refusal, is_valid))
+        Grantee::ANONYMOUS.into_iter().any(|grantee| {
+            let refused_at = self.fact(&Subject::Access(grantee)).withdrawn_at;
+            self.required_grants(grantee).any(|grant| {
+                let is_new_enough = grant.confirmed_at >= content_known_since;
+                self.is_in_force(&grant, refused_at, is_new_enough)
+            })
+        })
     }
 
-    fn cover_credentials(&self, credentials: &Credentials) -> bool {
+    fn cover_credentials(&self, credentials: &Credentials, content_known_since: WallTime) -> bool {
         let refused_at = self.last_refusal(credentials);
-        let is_valid = |grant: &Fact, default_ttl: Duration| {
+        let is_recent = |grant: &Fact, default_ttl: Duration| {
             let ttl = self.request.credentials_outage_ttl.unwrap_or(default_ttl);
-            grant.confirmed_at > refused_at && self.now.since(grant.confirmed_at) < ttl
+            self.now.since(grant.confirmed_at) < ttl
+        };
+        let has_pulled = |subject: Subject| {
+            let grant = self.fact(&subject);
+            self.is_in_force(&grant, refused_at, is_recent(&grant, Duration::MAX))
+        };
+        let reaches = |grant: &Fact| match credentials.reach {
+            Reach::PulledImages => false,
+            Reach::KnownAtGrant => grant.confirmed_at >= content_known_since,
+            Reach::Repository => true,
         };
         credentials.names.iter().any(|name| {
             let grantee = name.in_repository;
-            let mut image_subjects = self.request.image_subjects(grantee);
-            image_subjects.any(|subject| is_valid(&self.fact(&subject), Duration::MAX))
-                || self.has_required_grant(grantee, refused_at, |grant| {
-                    is_valid(grant, DEFAULT_REPOSITORY_GRANT_TTL)
+            self.request.image_subjects(grantee).any(has_pulled)
+                || self.required_grants(grantee).any(|grant| {
+                    let is_recent = is_recent(&grant, DEFAULT_REPOSITORY_GRANT_TTL);
+                    reaches(&grant) && self.is_in_force(&grant, refused_at, is_recent)
                 })
         })
     }
@@ -288,33 +314,25 @@ impl<F: FactLookup> Grants<'_, F> {
         refused_at
     }
 
-    /// Returns whether `grantee` has a grant of the required kind that is newer than its last
-    /// refusal in the repository. The grant must also be newer than `refused_at`, the last refusal
-    /// of the same credentials under any name or at the whole server. `is_valid` judges a grant
-    /// that has no expiry of its own.
-    fn has_required_grant(
-        &self,
-        grantee: Grantee,
-        refused_at: WallTime,
-        is_valid: impl Fn(&Fact) -> bool,
-    ) -> bool {
-        let repository_grant = self.fact(&Subject::Access(grantee));
-        // A refusal is recorded for the repository, and also ends the grants for its classes.
-        let refused_at = refused_at.max(repository_grant.withdrawn_at);
-        let is_in_force = |grant: &Fact| match grant.value() {
+    /// Returns the grantee's facts about the grants that are of the required kind.
+    fn required_grants(&self, grantee: Grantee) -> impl Iterator<Item = Fact> {
+        let needs = &self.request.needs;
+        let mut subjects = needs.class_subjects(grantee);
+        if !matches!(needs, RequiredGrant::FileClasses(_)) {
+            subjects.push(Subject::Access(grantee));
+        }
+        subjects.into_iter().map(|subject| self.fact(&subject))
+    }
+
+    /// Returns whether a grant is newer than the last refusal, and has not expired. `is_valid`
+    /// decides for a grant that has no expiry of its own.
+    fn is_in_force(&self, grant: &Fact, refused_at: WallTime, is_valid: bool) -> bool {
+        match grant.value() {
             None => false,
             Some(_) if grant.confirmed_at <= refused_at => false,
             Some(FactValue::Until(expiry)) => self.now < *expiry,
-            Some(_) => is_valid(grant),
-        };
-        let needs = &self.request.needs;
-        if !matches!(needs, RequiredGrant::FileClasses(_)) && is_in_force(&repository_grant) {
-            return true;
+            Some(_) => is_valid,
         }
-        let subjects = needs.class_subjects(grantee);
-        subjects
-            .iter()
-            .any(|subject| is_in_force(&self.fact(subject)))
     }
 
     fn fact(&self, subject: &Subject) -> Fact {

@@ -15,8 +15,8 @@ use serde::{Deserialize, Serialize};
 /// from a message's travel time.
 pub(crate) const CLOCK_TOLERANCE: Duration = Duration::from_secs(1);
 
-/// How long after its last confirmation the grant for a whole repository lets a client with
-/// credentials be served in an outage, unless the operator sets `login_ttl`.
+/// How long after its last confirmation a grant for a whole repository counts in an outage, unless
+/// the operator sets `login_ttl`.
 pub const DEFAULT_REPOSITORY_GRANT_TTL: Duration = Duration::from_secs(24 * 3600);
 
 /// The text in [`Subject::NarrowAccess`] for a grant that covers a repository's manifests, but not
@@ -396,6 +396,18 @@ impl Fact {
         !self.is_empty() && self.value().is_none()
     }
 
+    /// Returns whether this is a withdrawal that every member stores, because any member may have
+    /// the grant or the content that it ends.
+    pub(crate) fn is_refusal_about(&self, subject: &Subject) -> bool {
+        let may_end_value = match subject {
+            // Every pull from a registry with tokens begins with this refusal.
+            Subject::Access(Grantee::NoCredentials) => self.last_value.is_some(),
+            Subject::Access(_) => true,
+            _ => self.last_value.is_some() || subject.is_manifest_get(),
+        };
+        may_end_value && self.is_withdrawn() && subject.is_replicated()
+    }
+
     /// Returns the value, if it is a manifest and has not been withdrawn.
     #[must_use]
     pub fn manifest(&self) -> Option<ManifestInfo> {
@@ -548,7 +560,7 @@ pub(crate) enum FactPurpose {
     /// The receiver stores the facts, and replies with what it knew before. A request in which each
     /// fact is empty is thus a mere question.
     Store,
-    /// The receiver stores any rejection of a password. It stores any other fact only if it already
+    /// The receiver stores any refusal (`Fact::is_refusal_about`), and any other fact only if it
     /// has a fact about the same subject or a related one. Related to an `Access` is the same
     /// grantee's grant for manifests. Related to a `Tag` is the `TagForNoIndexClients` of the same
     /// name, and vice versa. The receiver replies with what it knew before.
@@ -573,9 +585,6 @@ pub struct FactRequest {
 #[derive(Debug, Serialize, Deserialize)]
 pub struct FactReply {
     pub(crate) facts: SentFacts,
-    /// Whether every member has replied, if the request was a [`FactPurpose::Survey`]. It is `true`
-    /// for other requests. This release sends the field, but does not read it.
-    pub(crate) is_complete: bool,
 }
 
 #[cfg(test)]

@@ -3,7 +3,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::fact::{Grantee, MANIFEST_GET_PREFIX, Subject};
+use crate::fact::{Fact, Grantee, MANIFEST_GET_PREFIX, Subject};
 
 /// The filter's size for each *word*, which is a string that the filter contains. With one bit set
 /// in every 32, the rate of false positives is about 1 in 32.
@@ -17,6 +17,8 @@ const FILTER_BYTES_MAX: usize = 100_000;
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct FactFilter {
     bits: Vec<u8>,
+    /// Whether the filter selects refusals instead of what the forecast needs.
+    is_for_refusals: bool,
 }
 
 impl FactFilter {
@@ -24,6 +26,7 @@ impl FactFilter {
     pub fn new(words: &[String]) -> Self {
         let mut filter = Self {
             bits: vec![0; FILTER_BYTES_MAX.min(words.len() * BYTES_PER_WORD)],
+            is_for_refusals: false,
         };
         for word in words {
             if let Some((index, mask)) = filter.position(word) {
@@ -38,6 +41,25 @@ impl FactFilter {
     pub fn all() -> Self {
         Self {
             bits: vec![u8::MAX],
+            is_for_refusals: false,
+        }
+    }
+
+    /// Returns a filter for the refusals in all repositories.
+    pub(crate) fn refusals() -> Self {
+        Self {
+            is_for_refusals: true,
+            ..Self::all()
+        }
+    }
+
+    /// Returns whether the filter selects a fact. The caller checks separately that the name of the
+    /// fact's repository is in the filter.
+    pub(crate) fn selects(&self, subject: &Subject, fact: &Fact) -> bool {
+        if self.is_for_refusals {
+            fact.is_refusal_about(subject)
+        } else {
+            self.passes(subject)
         }
     }
 
@@ -54,9 +76,8 @@ impl FactFilter {
     }
 
     /// Returns whether a fact about this subject may matter when `darter images` predicts what an
-    /// outage would do to the images whose words are in the filter. The caller checks separately
-    /// that the name of the fact's repository is in the filter.
-    pub(crate) fn passes(&self, subject: &Subject) -> bool {
+    /// outage would do to the images whose words are in the filter.
+    fn passes(&self, subject: &Subject) -> bool {
         match subject {
             // `Access` is a grant for the repository. A grant to one short-lived token does not
             // matter, because the prediction is for a new node, which would not have that token.

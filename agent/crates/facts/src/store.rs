@@ -8,12 +8,14 @@
 //! This file saves the facts, and its submodules do the rest. `table` holds the facts in memory.
 //! `exchange` replicates them, and finds the newest among the members. `collect` fetches the facts
 //! of many images at once. `keys` keeps grants findable after a rotation of the cluster's secret,
-//! and `hot_restart` forwards facts to the agent's successor.
+//! `refusals` catches up on those that this node has missed, and `hot_restart` forwards facts to
+//! the agent's successor.
 
 mod collect;
 mod exchange;
 mod hot_restart;
 mod keys;
+mod refusals;
 mod table;
 
 use std::collections::{BTreeMap, BTreeSet};

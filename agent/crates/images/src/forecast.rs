@@ -17,7 +17,8 @@ use darter_common::clock::WallTime;
 use darter_config::{RepositoryPolicies, WhenRegistryDown};
 use darter_facts::FactStore;
 use darter_facts::access::{
-    AccessRequest, CredentialName, Credentials, NotServed, RequiredGrant, ServeReason, may_serve,
+    AccessRequest, CredentialName, Credentials, NotServed, Reach, RequiredGrant, ServeReason,
+    may_serve,
 };
 use darter_facts::fact::{Fact, FactValue, Grantee, SHORT_LIVED_PASSWORD_MARK, Scope, Subject};
 use darter_facts::filter::FactFilter;
@@ -374,7 +375,11 @@ impl OutagePull<'_> {
             (GrantedClients::LongLivedCredentials, long_lived),
             (GrantedClients::ShortLivedPassword, short_lived),
         ] {
-            let request = self.access_request(manifest, grantees);
+            let reach = match granted {
+                GrantedClients::NodeIdentity => Reach::Repository,
+                _ => Reach::PulledImages,
+            };
+            let request = self.access_request(manifest, grantees, reach);
             match may_serve(self.facts, &request, Some(&manifest_fact), WallTime::now()) {
                 // `when_registry_down` is `allow`, or the registry has served anonymous clients.
                 Ok(ServeReason::AllowPolicy | ServeReason::Public) => {
@@ -395,7 +400,12 @@ impl OutagePull<'_> {
     /// together, and judges each alone. Nor can it look up whether the registry has rejected a
     /// password. That does no harm, because the fact store withdraws the grants of a rejected
     /// password.
-    fn access_request(&self, manifest: Digest, grantees: Vec<Grantee>) -> AccessRequest {
+    fn access_request(
+        &self,
+        manifest: Digest,
+        grantees: Vec<Grantee>,
+        reach: Reach,
+    ) -> AccessRequest {
         let credentials_of = |in_repository| Credentials {
             names: vec![CredentialName {
                 in_repository,
@@ -403,6 +413,7 @@ impl OutagePull<'_> {
                 // Computing it needs the password.
                 at_server: None,
             }],
+            reach,
         };
         AccessRequest {
             scope: self.route.scope.clone(),

@@ -392,6 +392,7 @@ impl Images {
                 self.rollouts.announce_images_being_pulled(),
                 self.unpacker.run(&self.rollouts),
                 facts.run_publish_loop(),
+                facts.run_refusals_loop(),
                 facts.keys().save_and_share_former_keys(&self.members),
                 facts.run_trim_loop(list_local_digests),
                 facts.run_save_loop()

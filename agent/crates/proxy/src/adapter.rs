@@ -4,19 +4,18 @@ use std::sync::Arc;
 
 use darter_common::metrics::{Metrics, MissReason};
 use darter_common::table::LruTable;
-use darter_config::WhenRegistryDown;
 use darter_exchange::pull::{ClientIdentity, PullError, ReadIntent};
-use darter_swarm::verdict::Verdict;
 use darter_tracker::{Digest, TaskId};
 use darter_upstream::{Upstream, UpstreamRequest};
 use futures_util::future::BoxFuture;
 use http::HeaderMap;
 
-use crate::authorize::Authorizer;
+use crate::authorize::{Authorizer, StaleTerms};
 use crate::client_request::ClientRequest;
 use crate::forward::Forwarder;
 use crate::identify::sealed_urls::SealedUrls;
 use crate::outage::monitor::UpstreamMonitor;
+use crate::outage::storage::StorageCheck;
 use crate::outage::{RouteInfo, StaleResponse};
 use crate::outcome::{Failure, Outcome, Reply};
 use crate::provider::BlobProvider;
@@ -46,16 +45,15 @@ pub(crate) trait Adapter: Send + Sync {
         None
     }
 
-    /// Returns the stale response that this value of `when_registry_down` allows the client, if the
-    /// cluster has one. A *stale response* is built from facts and cached content, in place of the
-    /// upstream's. The verdict says whether the upstream is down, or may only be rate-limiting this
-    /// client. This method may be called several times for one request, so it must neither serve
-    /// nor record anything.
-    fn stale_response(
-        &self,
-        _: WhenRegistryDown,
-        _: Verdict,
-    ) -> BoxFuture<'_, Option<StaleResponse<'_>>> {
+    /// Returns the stale response that the terms allow the client, if the cluster has one. This
+    /// method may be called several times for one request, so it must neither serve nor record
+    /// anything.
+    fn stale_response(&self, _: StaleTerms) -> BoxFuture<'_, Option<StaleResponse<'_>>> {
+        Box::pin(async move { None })
+    }
+
+    /// Returns the check of whether the upstream has lost the storage of the requested item.
+    fn storage_check(&self) -> BoxFuture<'_, Option<StorageCheck>> {
         Box::pin(async move { None })
     }
 

@@ -1,12 +1,12 @@
 //! Decides whether a client may read content. Each client is authorized by the upstream, with its
 //! own credentials: those of the client that filled the cache prove nothing about the next client.
 //!
-//! A *grant* is the upstream's confirmation that given credentials may read given content. It is
-//! cached briefly in `access_cache`, and the submodule `outage` stores it as a fact for use while
-//! the upstream is down. An image's manifest also authorizes its recipient for the blobs that it
-//! lists, within the same repository. Some registries, however, serve manifests to credentials that
-//! may not read blobs, so a client with a password, for example, must first prove its access by
-//! getting one byte of a blob: see the module `blob_grants`.
+//! A *grant* is the upstream's confirmation that given credentials may read given content. The
+//! submodule `outage` stores it as a fact for use while the upstream is down. It is also cached
+//! briefly in `access_cache`, for the further ranges of a blob and for the settings `tag_ttl` and
+//! `manifest_ttl`. With those, an image's manifest also authorizes its recipient for the blobs that
+//! it lists. Some registries, however, serve manifests to credentials that may not read blobs, so a
+//! client with a password must first get one byte of a blob: see the module `blob_grants`.
 //!
 //! | module | purpose |
 //! |---|---|
@@ -50,6 +50,7 @@ use darter_tracker::Digest;
 use darter_upstream::{Credentials, Upstream, UpstreamRequest};
 use futures_util::future::join_all;
 use http::HeaderMap;
+use http::header::RANGE;
 use tokio::time::{Instant, sleep, timeout};
 
 use self::access_cache::AccessCache;
@@ -61,6 +62,7 @@ pub(crate) use self::headers::CONTENT_DIGEST_HEADER;
 use self::headers::{default_blob_headers, default_manifest_headers, described_manifest};
 pub(crate) use self::issued::IssuedToken;
 use self::issued::IssuedTokens;
+use self::outage::PulledImage;
 pub(crate) use self::outage::{OutageGrants, StaleAccess, StaleTerms};
 pub(crate) use self::principal::{IdentityProof, OutageIdentity, Principal};
 use self::query::AccessQuery;
@@ -179,9 +181,48 @@ impl Authorizer {
             Some(access_result) => return access_result,
             None => None,
         };
+        self.query_registry_once(request, &principal, query, listed_length)
+            .await
+    }
+
+    /// Like [`Self::check`], but the registry decides anew unless it has just refused the client.
+    /// The exception is a range of a blob that the registry has granted this client within a
+    /// minute, because a lazy pull reads thousands of them.
+    pub(crate) async fn confirm(
+        &self,
+        request: &UpstreamRequest,
+        repository: &Repository,
+        item: RepositoryItem,
+    ) -> AccessResult {
+        let principal = self.principal_with_url_query(request, repository);
+        let query = AccessQuery::new(repository, &principal, item);
+        let checked_query = AccessQuery {
+            needs_get: true,
+            ..query.clone()
+        };
+        let continues_read = !item.is_manifest && request.headers.contains_key(RANGE);
+        let cached = |query| self.cache().access_result(query, Instant::now());
+        let listed_length = match (cached(&query), cached(&checked_query)) {
+            (Some(refusal @ AccessResult::Refused(_)), _) => return refusal,
+            (_, Some(grant)) if continues_read => return grant,
+            (Some(AccessResult::Granted { length, .. }), _) if !item.is_manifest => Some(length),
+            _ => None,
+        };
+        self.query_registry_once(request, &principal, query, listed_length)
+            .await
+    }
+
+    /// Asks the registry, or joins an identical check that is in flight.
+    async fn query_registry_once(
+        &self,
+        request: &UpstreamRequest,
+        principal: &Principal,
+        query: AccessQuery,
+        listed_length: Option<u64>,
+    ) -> AccessResult {
         let check = async {
             let access_result =
-                Box::pin(self.query_registry(request, &principal, &query, listed_length)).await;
+                Box::pin(self.query_registry(request, principal, &query, listed_length)).await;
             // A refusal such as a 400 is about this one request, and not about the client's access.
             // It is neither cached nor shared, so the clients that wait send their own requests.
             if access_result.refuses_only_this_request()
@@ -226,13 +267,13 @@ impl Authorizer {
         let has_timeout =
             !repository.allows_stale() && self.is_known_to_exist(repository, query.item);
         // A blob is checked with a GET of its first byte, because a registry may allow a HEAD to
-        // credentials that may only push. A HEAD suffices for an anonymous client if the repository
-        // has served a blob's bytes anonymously within `GRANT_TTL`. A manifest gets a HEAD, because
-        // a metered registry counts each GET of a manifest as a pull.
-        let uses_get = !query.item.is_manifest
-            && !self
-                .blob_grants
-                .has_recent_anonymous_read(repository, query.identity);
+        // credentials that may only push. A HEAD suffices if the client has just shown that it may
+        // read blobs. A manifest gets a HEAD, because Docker Hub counts each GET as a pull.
+        let blob_grants = &self.blob_grants;
+        let may_read_blobs = blob_grants.has_recent_anonymous_read(repository, query.identity)
+            || listed_length.is_some()
+                && blob_grants.manifest_grants_cover_blobs(repository, principal);
+        let uses_get = !query.item.is_manifest && !may_read_blobs;
         let item = query.item;
         let access_result = tokio::select! {
             biased;
@@ -278,6 +319,15 @@ impl Authorizer {
                 requested_at,
                 Instant::now(),
             );
+        }
+        if !item.is_manifest && access_result.is_grant() {
+            let query = AccessQuery {
+                needs_get: true,
+                ..query.clone()
+            };
+            let grant = access_result.clone();
+            self.cache()
+                .insert_response(query, grant, requested_at, Instant::now());
         }
         access_result
     }
@@ -348,20 +398,18 @@ impl Authorizer {
             return;
         }
         // A token that was not fetched through the agent may keep working for minutes after its
-        // credentials are revoked, and the agent would not see the revocation. So such a client
-        // gets no lasting grant for the image itself, and its access in an outage rests on its
-        // grant for the repository.
-        let image_digest = image_digest
-            .filter(|_| !matches!(principal.proof, IdentityProof::TokenFetchedElsewhere { .. }));
+        // credentials are revoked, and the agent would not see the revocation.
+        let is_lasting = !matches!(principal.proof, IdentityProof::TokenFetchedElsewhere { .. });
+        let image = image_digest.map(|digest| PulledImage { digest, is_lasting });
         // Until the client has proved that it may read blobs (see `blob_grants`), its grant covers
         // only one class of the repository's content: the manifests.
         let grant_restriction = needs_blob_check.then(|| MANIFESTS_ONLY_CLASS.to_owned());
-        let image_digest = image_digest.filter(|_| !needs_blob_check);
+        let image = image.filter(|_| !needs_blob_check);
         outage_grants.record_grant(
             repository,
             principal.identity,
             grant_restriction,
-            image_digest,
+            image,
             proved_at,
         );
         if !principal.identity.is_anonymous() && scheme != SignInScheme::NoSignIn {
@@ -647,14 +695,10 @@ impl Authorizer {
             self.record_blob_facts(repository, &manifest, manifest_fact.first_confirmed_at);
             self.record_blob_facts(repository, &manifest, manifest_fact.confirmed_at);
         }
-        match self.manifest_granted_at(repository, request, digest) {
-            Some(granted_at) => self.grant_blobs(repository, &principal, &manifest, granted_at),
-            // In an outage, the client's access to what the manifest lists may rest on its grant
-            // for the image, so the manifest is recorded as the parent of each item that it lists.
-            None => {
-                self.outage_grants
-                    .record_children(repository, principal.identity, digest, body)
-            }
+        self.outage_grants
+            .record_children(repository, principal.identity, digest, body);
+        if let Some(granted_at) = self.manifest_granted_at(repository, request, digest) {
+            self.grant_blobs(repository, &principal, &manifest, granted_at);
         }
         manifest
     }

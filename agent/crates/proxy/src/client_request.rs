@@ -1,7 +1,7 @@
 //! A request, parsed once: who asks, for what, which server the client has named, and which server
 //! is contacted.
 
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, OnceLock};
 
 use bytes::Bytes;
@@ -110,11 +110,6 @@ pub(crate) struct RequestNotes {
     /// The explanation of `is_stale_denied` or `is_blocked` for `darter why`, once the request has
     /// failed.
     pub(crate) why_stale_was_denied: OnceLock<&'static str>,
-    /// Whether an attempt has ended with an error that indicates an outage. An attempt that is only
-    /// slow does not count.
-    pub(crate) has_seen_outage_error: AtomicBool,
-    /// Whether the last error that indicated an outage was a 429.
-    pub(crate) is_rate_limited: AtomicBool,
     /// Whether the cluster has been asked for the requested manifest, and has not delivered it in
     /// time. The request then does not wait for the manifest again.
     pub(crate) cluster_lacks_manifest: AtomicBool,
@@ -191,9 +186,25 @@ impl ClientRequest {
         self.cache_control.needs_revalidation
     }
 
-    /// Returns whether the last error that indicated an outage was a 429.
-    pub(crate) fn is_rate_limited(&self) -> bool {
-        self.notes.is_rate_limited.load(Ordering::Relaxed)
+    /// Returns whether a runtime has tried all its other hosts for this registry.
+    pub(crate) fn is_last_resort(&self) -> bool {
+        self.registry_resource().is_some() && self.cache_control.client_has_no_fallback
+    }
+
+    /// Returns whether this request begins a pull, and its client goes on to the registry if it
+    /// fails. The registry may work for the client and not for the agent, so a stale response must
+    /// wait for the client's last resort. The pull's later requests are by digest, and follow a
+    /// response of the registry or that last resort.
+    pub(crate) fn asks_again_as_last_resort(&self) -> bool {
+        let is_for_manifest = matches!(
+            self.registry_resource(),
+            Some(Resource::Tag(_) | Resource::ManifestByDigest(_))
+        );
+        self.quirks.has(Quirk::TriesHostsInOrder)
+            && self.uses_agent_as_mirror()
+            && self.method == Method::HEAD
+            && is_for_manifest
+            && !self.is_last_resort()
     }
 
     /// Returns the properties of the request that affect how the swarm serves it.

@@ -50,7 +50,6 @@ use darter_common::metrics::MissReason;
 use darter_config::WhenRegistryDown;
 use darter_exchange::pull::PullError;
 use darter_facts::possession::per_upstream_task;
-use darter_swarm::verdict::Verdict;
 use darter_tracker::{Digest, TaskId};
 use darter_upstream::{UpstreamRequest, UpstreamRequestBody, content_range};
 use futures_util::TryStreamExt as _;
@@ -67,12 +66,14 @@ use self::prepare::OutagePreparation;
 pub(crate) use self::resource::HubResource;
 use self::stale::{FileBodyLocation, StaleContent, StaleHubResponse, StaleSearch};
 use crate::adapter::{Adapter, Content, ContentKind, Description, Grant, Services, VersionGuard};
+use crate::authorize::StaleTerms;
 use crate::client_request::{CONDITIONAL_HEADERS, ClientRequest, FileHints};
 use crate::endpoint::Endpoint;
 use crate::file::name;
 use crate::forward::UpstreamResponse;
 use crate::open::{self, SWARM_FILE_BYTES_MIN};
 use crate::outage::probe::{ProbeRole, ProbeTarget};
+use crate::outage::storage::StorageCheck;
 use crate::outage::{RouteInfo, StaleResponse};
 use crate::outcome::{Failure, Outcome, Reply, ServedFrom};
 use crate::respond::HUB_ERROR_MESSAGE_HEADER;
@@ -198,11 +199,17 @@ impl Adapter for HubRequest<'_> {
         })
     }
 
-    fn stale_response(
-        &self,
-        policy: WhenRegistryDown,
-        _: Verdict,
-    ) -> BoxFuture<'_, Option<StaleResponse<'_>>> {
+    fn storage_check(&self) -> BoxFuture<'_, Option<StorageCheck>> {
+        // The check is anonymous, and a query may have credentials.
+        let url = self.hub.server.url(self.client_request.url().path());
+        let check = url.map(|url| StorageCheck {
+            content: UpstreamRequest::new(url, HeaderMap::new()),
+            sign_in_url: None,
+        });
+        Box::pin(async move { check })
+    }
+
+    fn stale_response(&self, terms: StaleTerms) -> BoxFuture<'_, Option<StaleResponse<'_>>> {
         Box::pin(async move {
             let client_request = self.client_request;
             // A client that may resume a download from a branch could append the bytes of an older
@@ -213,7 +220,7 @@ impl Adapter for HubRequest<'_> {
             {
                 return None;
             }
-            let stale = self.find_stale(policy).await?;
+            let stale = self.find_stale(terms.policy).await?;
             // The swarm does not serve a short file, so a GET needs the file's saved body.
             if let StaleContent::File(file, body_location) = &stale.content
                 && body_location.is_none()

@@ -8,7 +8,8 @@
 //! - `monitor` monitors upstreams across requests. It has a `status` for each, which it updates
 //!   with the results of the probes that `probe` sends. `hot_restart` passes outages on to the
 //!   agent that replaces this one.
-//! - `gateway` recognises responses that come from a gateway in front of a dead upstream.
+//! - `gateway` recognises responses that come from a gateway in front of a dead upstream, and
+//!   `storage` an upstream that responds to probes but has lost its content.
 //!
 //! `darter_facts::access` decides who may be served, and adapters build the responses.
 
@@ -19,6 +20,7 @@ pub(crate) mod monitor;
 pub(crate) mod probe;
 pub(crate) mod route;
 pub(crate) mod status;
+pub(crate) mod storage;
 
 use std::time::Duration;
 
@@ -38,6 +40,20 @@ pub(crate) const SILENCE_TIMEOUT: Duration = Duration::from_secs(20);
 /// `DEFAULT_ETAG_TIMEOUT` in
 /// <https://github.com/huggingface/huggingface_hub/blob/0281c973/src/huggingface_hub/constants.py>
 pub(crate) const SHORT_SILENCE_TIMEOUT: Duration = Duration::from_secs(8);
+
+/// Why a request has got no authoritative response. It decides which stale response is allowed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Cause {
+    /// The upstream is down.
+    Outage,
+    /// The upstream is down for this node, which a client may have provoked.
+    LocalOutage,
+    /// The upstream is up and has failed the request. That is an outage only if it has lost its
+    /// storage.
+    ServerError,
+    /// The upstream is up, and is slow or has responded with 429.
+    LimitedOrSlow,
+}
 
 /// An adapter's description of a request on one route: which upstreams it involves, and who asks
 /// for what.

@@ -46,8 +46,6 @@ mod withdraw;
 
 use darter_common::metrics::MissReason;
 use darter_common::registry::Resource;
-use darter_config::WhenRegistryDown;
-use darter_swarm::verdict::Verdict;
 use darter_tracker::Digest;
 use darter_upstream::{Credentials, Owner, UpstreamError, is_redirect};
 use futures_util::future::BoxFuture;
@@ -59,9 +57,10 @@ use crate::adapter::{Adapter, Content, ContentKind, Description, Grant};
 use crate::authorize::headers::{
     API_VERSION_HEADER, CONTENT_DIGEST_HEADER, is_html_or_xml, known_manifest_type,
 };
-use crate::authorize::{AccessResult, IdentityProof, RepositoryItem, StaleTerms};
+use crate::authorize::{AccessResult, IdentityProof, StaleTerms};
 use crate::client_request::{CONDITIONAL_HEADERS, ClientRequest};
 use crate::outage::probe::{ProbeRole, ProbeTarget};
+use crate::outage::storage::StorageCheck;
 use crate::outage::{RouteInfo, SHORT_SILENCE_TIMEOUT, SILENCE_TIMEOUT, StaleResponse};
 use crate::outcome::{Failure, Outcome, Refusal, ServedFrom};
 use crate::range::{self, RangeRequest};
@@ -118,7 +117,7 @@ impl Adapter for RegistryRequest<'_> {
                     reply
                 }
                 (Resource::Referrers(digest), _) => match referrers::fact_subject(self, *digest) {
-                    Some(subject) => referrers::fetch(self, subject).await?,
+                    Some(subject) => referrers::fetch(self, *digest, subject).await?,
                     None => forward(not_a_miss).await?,
                 },
                 (Resource::Other, _) if client_request.is_get() => {
@@ -232,46 +231,28 @@ impl Adapter for RegistryRequest<'_> {
         })
     }
 
-    fn stale_response(
-        &self,
-        policy: WhenRegistryDown,
-        verdict: Verdict,
-    ) -> BoxFuture<'_, Option<StaleResponse<'_>>> {
+    fn stale_response(&self, terms: StaleTerms) -> BoxFuture<'_, Option<StaleResponse<'_>>> {
         Box::pin(async move {
             if let Some(stale) = shared::stale_response(self).await {
                 return Some(stale);
             }
-            let configured_terms = StaleTerms {
-                policy: self.repository.when_registry_down,
-                has_node_identity: self.client_request.node_identity.is_some(),
-            };
-            // A client can provoke a rate limit on itself, which must not widen its access. So
-            // unless the verdict is `Down`, the grants of the node identity do not count. For the
-            // same reason, `policy` may be stricter than the configured one: `seen` (serve clients
-            // with a grant) in place of `allow` (serve any client).
-            let terms = StaleTerms {
-                policy,
-                has_node_identity: configured_terms.has_node_identity && verdict == Verdict::Down,
-            };
+            if self.client_request.asks_again_as_last_resort() {
+                return None;
+            }
             if let Some(stale) = outage::stale_response(self, terms).await {
                 return Some(stale);
             }
-            // A registry that has lost only its storage still responds to probes, so its verdict is
-            // not `Down`. That is an outage all the same, so the wider `configured_terms` apply.
-            // They do not apply to a tag for which the client can fall back from a pull-through
-            // cache to the registry (`fallback_tag`), because the tag may point to a newer image
-            // there.
-            if terms != configured_terms
-                && self.route_info()?.fallback_tag.is_none()
-                && let Some(stale) = outage::stale_response(self, configured_terms).await
-                && outage::is_back_end_down(self).await
-            {
-                return Some(stale);
+            if terms.is_public_only {
+                return None;
             }
-            sign_in::respond_in_outage(self, policy)
+            sign_in::respond_in_outage(self, terms.policy)
                 .await
                 .map(StaleResponse::ready)
         })
+    }
+
+    fn storage_check(&self) -> BoxFuture<'_, Option<StorageCheck>> {
+        Box::pin(outage::storage_check(self))
     }
 
     /// Searches the nodes for an image of a `shared` repository that the registry does not serve.
@@ -357,7 +338,7 @@ async fn authorize_blob(request: &RegistryRequest<'_>, digest: Digest) -> Result
         RangeRequest::TooMany => return Err(Refusal::UnservableRanges.into()),
         RangeRequest::Unsupported => Err(MissReason::Unusual),
         _ if client_request.has_any_header(&CONDITIONAL_HEADERS) => Err(MissReason::Unusual),
-        _ => match request.authorize(RepositoryItem::blob(digest)).await {
+        _ => match request.authorize_blob(digest).await {
             AccessResult::Granted { length, headers } => {
                 request
                     .state

@@ -16,7 +16,6 @@ use darter_common::readable::error_chain;
 use darter_common::registry::Resource;
 use darter_config::HostPort;
 use darter_swarm::retry::ErrorClass;
-use darter_swarm::verdict::Verdict;
 use darter_tracker::TaskId;
 use darter_upstream::dial::DialError;
 use darter_upstream::dial::filter::RefusedAddress;
@@ -31,6 +30,7 @@ use hyper::ext::ReasonPhrase;
 pub(crate) use self::download_metrics::DownloadMetrics;
 use crate::body::{self, ResponseBody};
 use crate::client_request::{ClientRequest, Item};
+use crate::outage::Cause;
 use crate::outcome::{Failure, Outcome, Refusal, Reply, ServedFrom};
 
 /// huggingface_hub 2.8.0 prints this header of an error response:
@@ -288,7 +288,7 @@ fn record_mirror_sign_in(
 /// when the upstream sent the response that the stale one repeats.
 pub(crate) fn record_stale_response(
     requested: &RequestedItem,
-    verdict: Verdict,
+    cause: Cause,
     confirmed_at: Option<WallTime>,
     should_log: bool,
     outcome: &mut Outcome,
@@ -299,7 +299,7 @@ pub(crate) fn record_stale_response(
         Err(Failure::ErrorResponse { response, .. }) => response.headers_mut(),
         Err(_) => return,
     };
-    let is_down = verdict == Verdict::Down;
+    let is_down = cause == Cause::Outage;
     let verdict = if is_down { "down" } else { "limiting" };
     let age = confirmed_at.map(WallTime::age);
     let age_seconds = age.map(|age| age.as_secs());

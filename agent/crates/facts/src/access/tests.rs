@@ -117,6 +117,7 @@ fn credentials(names: &[Grantee]) -> Credentials {
     };
     Credentials {
         names: names.iter().map(name).collect(),
+        reach: Reach::Repository,
     }
 }
 
@@ -239,7 +240,24 @@ fn an_anonymous_grant_covers_what_was_known_by_then() {
 
 #[test]
 #[rustfmt::skip] // One case per line.
-fn credentials_have_the_repository_for_a_day_and_their_images_for_ever() {
+fn a_login_gets_no_more_than_it_could_have_pulled() {
+    let reaching = |reach| AccessRequest {
+        credentials: vec![Credentials { reach, ..credentials(&[ALICE]) }],
+        ..alice()
+    };
+    check(&reaching(Reach::PulledImages), &[
+        ("pulled long ago", &[Pulled(ALICE, IMAGE, 10)], OWN_GRANT),
+        ("pulled another image", &[Granted(ALICE, 99), Pulled(ALICE, OTHER_IMAGE, 99)], Err(NoGrant)),
+    ]);
+    check(&reaching(Reach::KnownAtGrant), &[
+        ("after the content", &[Granted(ALICE, 90)], OWN_GRANT),
+        ("before the content", &[Granted(ALICE, 90), Deleted(91), Confirmed(95)], Err(NoGrant)),
+    ]);
+}
+
+#[test]
+#[rustfmt::skip] // One case per line.
+fn the_node_identity_has_the_repository_for_a_day_and_its_images_for_ever() {
     check(&alice(), &[
         ("within a day", &[Granted(ALICE, 77)], OWN_GRANT),
         ("after a day", &[Granted(ALICE, 76)], Err(NoGrant)),

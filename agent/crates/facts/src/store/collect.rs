@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use darter_common::clock::WallTime;
 use darter_common::lock::lock;
+use darter_exchange::gossip::Member;
 use darter_transport::{NetError, PeerStream};
 
 use super::FactStore;
@@ -22,7 +23,7 @@ use crate::members::{MemberClient, MemberRequest};
 
 /// How long this node waits for the members' facts. Facts that have not arrived by then are missing
 /// from the result.
-const COLLECT_TIMEOUT: Duration = Duration::from_secs(10);
+pub(super) const COLLECT_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl FactStore {
     /// Returns the cluster's facts that pass the filter.
@@ -53,35 +54,42 @@ impl FactStore {
         for (scope, facts) in self.select(filter) {
             add(scope, facts);
         }
-        let members = &self.exchange.members;
-        let add = &add;
-        let ask = |member| async move {
-            let request = MemberRequest::SelectFacts(filter.clone());
-            let asked_at = WallTime::now();
-            let mut stream = members.send(member, request).await?;
-            // All frames of this reply carry the same send time, by the member's clock. Later
-            // frames may be delayed behind earlier ones, so only the arrival of the first frame
-            // shows the offset between that clock and this node's.
-            let mut first_arrived_at = None;
-            while let Some((scope, facts)) = stream
-                .receive::<Option<(Scope, SentFacts)>>()
-                .await
-                .ok()??
-            {
-                let first_arrived_at = *first_arrived_at.get_or_insert_with(WallTime::now);
-                let clock_offset = facts.sender_clock_offset(asked_at, first_arrived_at);
-                add(
-                    scope,
-                    facts.into_receiver_time(clock_offset, first_arrived_at),
-                );
-            }
-            Some(())
-        };
-        members.query_all(COLLECT_TIMEOUT, ask).await;
+        let ask = |member| self.request_selected(member, filter, &add);
+        self.exchange.members.query_all(COLLECT_TIMEOUT, ask).await;
         for (scope, facts) in lock(&server_facts).scopes() {
             collected.exchange.merge(scope, facts.clone());
         }
         collected
+    }
+
+    /// Requests a member's facts that pass the filter, and passes each group to `add`. Returns
+    /// `None` unless all have arrived.
+    pub(super) async fn request_selected(
+        &self,
+        member: Member,
+        filter: &FactFilter,
+        add: impl Fn(Scope, Facts),
+    ) -> Option<()> {
+        let request = MemberRequest::SelectFacts(filter.clone());
+        let asked_at = WallTime::now();
+        let mut stream = self.exchange.members.send(member, request).await?;
+        // All frames of this reply carry the same send time, by the member's clock. Later frames
+        // may be delayed behind earlier ones, so only the arrival of the first frame shows the
+        // offset between that clock and this node's.
+        let mut first_arrived_at = None;
+        while let Some((scope, facts)) = stream
+            .receive::<Option<(Scope, SentFacts)>>()
+            .await
+            .ok()??
+        {
+            let first_arrived_at = *first_arrived_at.get_or_insert_with(WallTime::now);
+            let clock_offset = facts.sender_clock_offset(asked_at, first_arrived_at);
+            add(
+                scope,
+                facts.into_receiver_time(clock_offset, first_arrived_at),
+            );
+        }
+        Some(())
     }
 
     /// Replies to [`MemberRequest::SelectFacts`]. Each frame has facts of one scope, and a frame
@@ -107,7 +115,9 @@ impl FactStore {
         let mut selected = Vec::new();
         for (scope, facts) in lock(&self.exchange.table).scopes() {
             if scope.repository.is_empty() || filter.may_contain(&scope.repository) {
-                let facts = facts.iter().filter(|(subject, _)| filter.passes(subject));
+                let facts = facts
+                    .iter()
+                    .filter(|(subject, fact)| filter.selects(subject, fact));
                 let facts: Facts = facts
                     .map(|(subject, fact)| (subject.clone(), fact.clone()))
                     .collect();

@@ -77,8 +77,8 @@ struct ScopeSurveys {
 struct RecentSurveys {
     /// The members at the time of these surveys. Any change of the members discards the results.
     roster: Option<Arc<Roster>>,
-    /// When the survey of each subject ended, and whether every member answered.
-    subjects: BTreeMap<Subject, (Instant, bool)>,
+    /// When the survey of each subject ended.
+    subjects: BTreeMap<Subject, Instant>,
 }
 
 /// A change that has not been sent to the homes yet. It has its own copy of the fact, which the
@@ -261,9 +261,9 @@ impl FactExchange {
         facts.truncate(MESSAGE_FACTS_MAX);
         let subjects: Vec<Subject> = facts.iter().map(|(subject, _)| subject.clone()).collect();
         let mut reply_facts = self.local_facts(scope, subjects.clone());
-        // In a comparison, this node stores a received fact only if it has a fact with the same
-        // subject, or a fact that the received one may overrule. Otherwise every survey would copy
-        // its facts to all members.
+        // In a comparison, this node stores a received fact only if that is a refusal, or if it has
+        // a fact that the received one may overrule. Otherwise every survey would copy its facts to
+        // all members.
         if request.purpose == FactPurpose::Compare {
             let has_fact = |subject: &Subject| lock(&self.table).get(scope, subject).is_some();
             facts.retain(|(subject, fact)| {
@@ -277,17 +277,12 @@ impl FactExchange {
                     Subject::Access(grantee) => Some(Subject::manifests_only_access(*grantee)),
                     _ => subject.same_tag_for_other_clients(),
                 };
-                let is_known =
-                    has_fact(subject) || overruled_subject.as_ref().is_some_and(has_fact);
-                // In the scope of a whole server, an `Access` fact says whether the server accepts
-                // a client's password. A rejection is stored in any case, because it ends grants in
-                // other scopes.
-                let is_about_password = subject.server_password_grantee(scope).is_some();
-                is_known || (is_about_password && fact.value().is_none())
+                fact.is_refusal_about(subject)
+                    || has_fact(subject)
+                    || overruled_subject.as_ref().is_some_and(has_fact)
             });
         }
         self.merge(scope, facts);
-        let mut have_all_replied = true;
         if request.purpose == FactPurpose::Survey {
             if self.started_at.elapsed() < JOINING_PERIOD {
                 let _ = timeout(
@@ -296,13 +291,12 @@ impl FactExchange {
                 )
                 .await;
             }
-            have_all_replied = self.survey(scope, &subjects).await;
+            self.survey(scope, &subjects).await;
             reply_facts = self.local_facts(scope, subjects);
         }
         reply_facts.retain(|(_, fact)| !fact.is_empty());
         FactReply {
             facts: SentFacts::new(reply_facts, WallTime::now()),
-            is_complete: have_all_replied,
         }
     }
 
@@ -342,8 +336,8 @@ impl FactExchange {
     }
 
     /// Asks all members about the subjects that no survey with the same members has covered within
-    /// `SURVEY_LIFETIME`. Returns whether all members have replied.
-    async fn survey(&self, scope: &Scope, subjects: &[Subject]) -> bool {
+    /// `SURVEY_LIFETIME`.
+    async fn survey(&self, scope: &Scope, subjects: &[Subject]) {
         self.protect_from_eviction(scope, subjects);
         let surveys = lock(&self.surveys)
             .get_or_insert_ref(scope, Arc::default)
@@ -354,7 +348,7 @@ impl FactExchange {
         let has_same_members = std::mem::replace(&mut recent.roster, roster) == recent.roster;
         recent
             .subjects
-            .retain(|_, (ended_at, _)| has_same_members && ended_at.elapsed() < SURVEY_LIFETIME);
+            .retain(|_, ended_at| has_same_members && ended_at.elapsed() < SURVEY_LIFETIME);
         let is_due = |subject: &Subject| !recent.subjects.contains_key(subject);
         let mut due: Vec<Subject> = subjects
             .iter()
@@ -374,26 +368,19 @@ impl FactExchange {
         }
         if !due.is_empty() {
             let local_facts = self.local_facts(scope, due.clone());
-            let have_all_replied = self.compare_with_all(scope, &local_facts).await;
-            let result = (Instant::now(), have_all_replied);
+            self.compare_with_all(scope, &local_facts).await;
+            let ended_at = Instant::now();
             recent
                 .subjects
-                .extend(due.into_iter().map(|subject| (subject, result)));
+                .extend(due.into_iter().map(|subject| (subject, ended_at)));
         }
-        let mut results = subjects
-            .iter()
-            .filter_map(|subject| recent.subjects.get(subject));
-        results.all(|(_, have_all_replied)| *have_all_replied)
     }
 
-    /// Sends facts to all members, and merges theirs. Returns whether all have replied.
-    async fn compare_with_all(&self, scope: &Scope, facts: &[(Subject, Fact)]) -> bool {
-        let peer_count = self.members.others().len();
+    /// Sends facts to all members, and merges theirs.
+    async fn compare_with_all(&self, scope: &Scope, facts: &[(Subject, Fact)]) {
         let compare = |member| self.send(member, FactPurpose::Compare, scope, facts);
         let replies = self.members.query_all(REPLY_TIMEOUT, compare).await;
-        let have_all_replied = replies.len() >= peer_count;
         self.merge(scope, replies.into_iter().flatten());
-        have_all_replied
     }
 
     /// Sends facts to a member, and returns its facts about the same subjects.

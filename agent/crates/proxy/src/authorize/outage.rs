@@ -22,7 +22,7 @@ use darter_common::sizes::BuiltInLimits;
 use darter_config::{Redacted, WhenRegistryDown};
 use darter_facts::FactStore;
 use darter_facts::access::{
-    AccessRequest, CredentialName, Credentials, NotServed, RequiredGrant, may_serve,
+    AccessRequest, CredentialName, Credentials, NotServed, Reach, RequiredGrant, may_serve,
 };
 use darter_facts::fact::{
     DEFAULT_REPOSITORY_GRANT_TTL, Fact, FactValue, Grantee, MANIFESTS_ONLY_CLASS,
@@ -65,13 +65,20 @@ const IMAGE_LEVELS: usize = 3;
 /// The rules by which one request is judged in an outage.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) struct StaleTerms {
-    /// The value of `when_registry_down` for this request. If the registry may only be limiting
-    /// this client's rate, this is `seen` (serve clients with a grant) where the operator has set
-    /// `allow` (serve any client). Otherwise a client could widen its access by provoking a rate
-    /// limit.
+    /// The value of `when_registry_down` that the cause of the failure justifies.
     pub(crate) policy: WhenRegistryDown,
     /// Whether the grants of the node identity count for the client, besides the client's own.
     pub(crate) has_node_identity: bool,
+    /// Whether not even the client's own grants count.
+    pub(crate) is_public_only: bool,
+}
+
+/// An image whose manifest the registry has served to a client.
+#[derive(Clone, Copy)]
+pub(crate) struct PulledImage {
+    pub(super) digest: Digest,
+    /// Whether the grant outlasts the one for the repository.
+    pub(super) is_lasting: bool,
 }
 
 /// The decision on whether a client may have a registry's content in an outage.
@@ -93,8 +100,7 @@ pub(crate) struct OutageGrants {
     /// credentials counts. With zero, only anonymous grants are recorded.
     credentials_outage_ttl: Option<Duration>,
     /// Maps the digest of a blob or manifest to that of its parent. There is an entry only for an
-    /// identity that has got the parent in an outage. This lets a grant for an image extend to the
-    /// image's blobs.
+    /// identity that has got the parent. This lets a grant for an image extend to its blobs.
     parents: Expiring<(Repository, OutageIdentity, Digest), Digest>,
     grants_awaiting_hash: BackgroundTasks,
     refusals_awaiting_hash: BackgroundTasks,
@@ -186,14 +192,13 @@ impl OutageGrants {
     ///   repository and another for that class.
     /// - With [`MANIFESTS_ONLY_CLASS`], there is only a grant for the repository's manifests.
     ///
-    /// If the request was for a manifest, `image` is its digest. The identity then also gets a
-    /// lasting grant for that image, unless it is anonymous or an untraced token.
+    /// An identity that is not anonymous also gets a grant for the `image`.
     pub(crate) fn record_grant(
         &self,
         repository: &Repository,
         identity: OutageIdentity,
         class: Option<String>,
-        image: Option<Digest>,
+        image: Option<PulledImage>,
         at: WallTime,
     ) {
         if !self.records_grants(repository, identity) {
@@ -221,6 +226,14 @@ impl OutageGrants {
             }
             _ => FactValue::Yes,
         };
+        let image = image.filter(|_| !identity.is_anonymous());
+        let limited_image_value = match value {
+            FactValue::Until(_) => value.clone(),
+            _ => {
+                let ttl = self.credentials_outage_ttl;
+                FactValue::Until(at.plus(ttl.unwrap_or(DEFAULT_REPOSITORY_GRANT_TTL)))
+            }
+        };
         let facts = self.facts.clone();
         let scope = repository.fact_scope();
         let record = move |names: Vec<GranteeName>| {
@@ -240,17 +253,20 @@ impl OutageGrants {
                         at,
                     );
                 }
+                let Some(image) = image else { continue };
+                let image_access = Subject::image_access(grantee, image.digest);
                 // Credentials have one name in each repository, and another for the registry as a
                 // whole. If the registry rejects them altogether, that is recorded under the
                 // registry-wide name. The image's grant stores that name as its value, so that a
                 // member which lacks the credentials can still see that the grant has ended.
                 // `as_image_grant_value` returns `None` for those who get no lasting grant.
-                let registry_wide_name = name.at_registry.as_image_grant_value();
-                if let Some((image, registry_wide_name)) = image.zip(registry_wide_name) {
-                    let image_access = Subject::image_access(grantee, image);
-                    facts.record(&scope, image_access, registry_wide_name, at);
-                    let registry_access = Subject::Access(name.at_registry);
-                    facts.record(&scope.server_scope(), registry_access, FactValue::Yes, at);
+                match name.at_registry.as_image_grant_value() {
+                    Some(registry_wide_name) if image.is_lasting => {
+                        facts.record(&scope, image_access, registry_wide_name, at);
+                        let registry_access = Subject::Access(name.at_registry);
+                        facts.record(&scope.server_scope(), registry_access, FactValue::Yes, at);
+                    }
+                    _ => facts.record(&scope, image_access, limited_image_value.clone(), at),
                 }
             }
         };
@@ -309,11 +325,12 @@ impl OutageGrants {
         repository: &Repository,
         policy: WhenRegistryDown,
         identity: OutageIdentity,
+        reach: Reach,
         needs: RequiredGrant,
     ) -> AccessRequest {
         let mut credentials = Vec::new();
         if !identity.is_anonymous() {
-            credentials.push(self.credentials(repository, identity).await);
+            credentials.push(self.credentials(repository, identity, reach).await);
         }
         AccessRequest {
             scope: repository.fact_scope(),
@@ -325,7 +342,12 @@ impl OutageGrants {
         }
     }
 
-    async fn credentials(&self, repository: &Repository, identity: OutageIdentity) -> Credentials {
+    async fn credentials(
+        &self,
+        repository: &Repository,
+        identity: OutageIdentity,
+        reach: Reach,
+    ) -> Credentials {
         let names = self.names(repository, identity).await;
         let names = names.iter().map(|name| CredentialName {
             in_repository: name.in_repository,
@@ -333,6 +355,7 @@ impl OutageGrants {
         });
         Credentials {
             names: names.collect(),
+            reach,
         }
     }
 
@@ -367,11 +390,18 @@ impl OutageGrants {
         } else {
             RequiredGrant::Manifests
         };
+        let (judged_identity, reach) = match identity {
+            _ if terms.is_public_only => (OutageIdentity::NoCredentials, Reach::PulledImages),
+            OutageIdentity::Node => (identity, Reach::Repository),
+            _ => (identity, Reach::PulledImages),
+        };
         let mut request = self
-            .access_request(repository, terms.policy, identity, needs)
+            .access_request(repository, terms.policy, judged_identity, reach, needs)
             .await;
         if terms.has_node_identity && identity != OutageIdentity::Node {
-            let node_credentials = self.credentials(repository, OutageIdentity::Node).await;
+            let node_credentials = self
+                .credentials(repository, OutageIdentity::Node, Reach::Repository)
+                .await;
             request.credentials.push(node_credentials);
         }
         let parent = |child: &Digest| self.parents.get(&(repository.clone(), identity, *child));
@@ -402,14 +432,17 @@ impl OutageGrants {
     }
 
     /// Records that the manifest `digest` is the parent of all that it lists, for a client that has
-    /// got the manifest in an outage.
-    pub(super) fn record_children(
+    /// got the manifest.
+    pub(crate) fn record_children(
         &self,
         repository: &Repository,
         identity: OutageIdentity,
         digest: Digest,
         body: &[u8],
     ) {
+        if identity.is_anonymous() {
+            return;
+        }
         let Ok(manifest) = Manifest::parse(body) else {
             return;
         };

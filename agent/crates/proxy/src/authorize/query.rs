@@ -200,7 +200,8 @@ pub(super) struct AccessQuery {
     /// serve its manifests as blobs.
     pub(super) item: RepositoryItem,
     /// Whether the query needs the registry's response to a GET of the manifest. A registry whose
-    /// vulnerability scanner blocks an image may refuse that GET, and still answer a HEAD.
+    /// vulnerability scanner blocks an image may refuse that GET, and still answer a HEAD. For a
+    /// blob, it needs the registry's response about the blob, and not a manifest that lists it.
     pub(super) needs_get: bool,
 }
 

@@ -110,6 +110,7 @@ impl AuthorizerFixture {
         let cover = outage_grants.check_stale_access(
             &repository,
             StaleTerms {
+                is_public_only: false,
                 policy: self.policy,
                 has_node_identity: false,
             },

@@ -15,7 +15,7 @@
 use bytes::Bytes;
 use darter_common::clock::WallTime;
 use darter_config::WhenRegistryDown;
-use darter_facts::access::{RequiredGrant, may_serve};
+use darter_facts::access::{Reach, RequiredGrant, may_serve};
 use darter_facts::fact::{Fact, FactValue, SavedResponse, Subject};
 use darter_tracker::TaskId;
 use futures_util::TryStreamExt as _;
@@ -129,9 +129,9 @@ impl StaleSearch<'_> {
         let branch_moved_at = revision_fact.first_confirmed_at;
         let is_by_name_current = saved_by_name.confirmed_at > saved_at_commit.confirmed_at
             && saved_by_name.confirmed_at >= branch_moved_at;
-        // A grant to anonymous clients covers only content whose fact existed at the time of the
-        // grant. A commit never changes, so each of its files counts as known since the commit
-        // became known. Access is therefore judged by the commit's fact, if there is one.
+        // A grant covers only content whose fact existed at the time of the grant. A commit never
+        // changes, so each of its files counts as known since the commit became known. Access is
+        // therefore judged by the commit's fact, if there is one.
         let commit_fact_or = |fact| match commit_fact.value() {
             Some(_) => &commit_fact,
             None => fact,
@@ -184,6 +184,7 @@ impl StaleSearch<'_> {
                 &hub_facts.repository,
                 self.policy,
                 hub_facts.identity,
+                Reach::KnownAtGrant,
                 required_grant,
             )
             .await;

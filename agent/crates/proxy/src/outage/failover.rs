@@ -32,9 +32,8 @@
 //!
 //! A client that uses the agent as its mirror asks the registry directly if the agent returns an
 //! error. If the agent sends that client's request to a pull-through cache, the registry is the
-//! client's *fallback*. The agent only probes a fallback, and sends it no request of the client. A
-//! verdict is *final* if it is `Down` or `Limiting`. `Limiting` means that the upstream rate-limits
-//! this client. A *branch* is a git branch of a model on a hub. Like a tag, it can move.
+//! client's *fallback*. The agent only probes a fallback, and sends it no request of the client.
+//! A *branch* is a git branch of a model on a hub. Like a tag, it can move.
 //!
 //! A *route* is one way to the upstream: directly, or through a pull-through cache. The client's
 //! *own* route leads to the server that it has asked for. Its *via* route leads through a cache
@@ -47,11 +46,9 @@ mod tests;
 use std::sync::Arc;
 use std::time::Instant;
 
-use darter_config::WhenRegistryDown;
-use darter_swarm::verdict::{ObservedRateLimit, Verdict};
 use darter_upstream::UpstreamError;
 
-use super::RouteInfo;
+use super::Cause;
 use super::route::{AttemptFailure, Route, RouteConfig, RouteId, Suspicion, UpstreamView};
 
 /// The stage that a request has reached. Phases follow each other in this order, but most can be
@@ -140,31 +137,7 @@ pub(crate) enum StaleKind {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Candidate {
     pub(crate) route: RouteId,
-    /// `Limiting` if the route's failures could be a rate limit on this client or node, as after a
-    /// 429. Otherwise it is `Down`, even if the route has no final verdict yet.
-    pub(crate) verdict: Verdict,
-    /// The value of `when_registry_down` that this verdict justifies. The adapter for registries
-    /// still applies the configured value if it finds that the registry responds to probes but
-    /// cannot serve content, as when it has lost its storage
-    /// (`registry::outage::is_back_end_down`).
-    pub(crate) policy: WhenRegistryDown,
-}
-
-impl Candidate {
-    fn new(route: RouteId, verdict: Verdict, configured: WhenRegistryDown) -> Self {
-        // A client can provoke a rate limit on itself, so a limit must not give it access to
-        // private content. `Allow` is therefore reduced to `Seen`, which serves only clients that
-        // have a grant.
-        let policy = match configured {
-            WhenRegistryDown::Allow if verdict != Verdict::Down => WhenRegistryDown::Seen,
-            configured => configured,
-        };
-        Self {
-            route,
-            verdict,
-            policy,
-        }
-    }
+    pub(crate) cause: Cause,
 }
 
 /// The error for a client that gets neither an authoritative nor a stale response. It is always
@@ -198,12 +171,7 @@ impl Failover {
     /// Creates the failover of a request that may also be sent `via` a pull-through cache. That
     /// route starts first, unless it has `is_last_resort_route`. In that case it starts only if the
     /// client's own route is unreachable.
-    pub(crate) fn new(
-        own: RouteConfig,
-        via: Option<RouteConfig>,
-        upstreams: &impl UpstreamView,
-        now: Instant,
-    ) -> Self {
+    pub(crate) fn new(own: RouteConfig, via: Option<RouteConfig>, now: Instant) -> Self {
         let own = (RouteId::Own, own);
         let ((first_id, first), next_route) = match via {
             None => (own, None),
@@ -212,7 +180,7 @@ impl Failover {
         };
         Self {
             phase: Phase::AwaitingFirstAttempt,
-            routes: vec![Route::new(first_id, first, upstreams, now)],
+            routes: vec![Route::new(first_id, first, now)],
             next_route,
             attempts_under_way: 0,
             updated_at: now,
@@ -236,13 +204,6 @@ impl Failover {
                 }
             }
             Event::LookedUp(stale_kind) => {
-                // The agent can answer with a challenge or a substitute token as well now as later,
-                // so waiting for the end of a rate limit would gain nothing.
-                if stale_kind == Some(StaleKind::SignIn) {
-                    for route in &mut self.routes {
-                        route.end_retries_if_rate_limited(now);
-                    }
-                }
                 let next = self.phase_after_lookup(stale_kind, upstreams, now);
                 self.enter(next, upstreams, now, &mut actions);
             }
@@ -280,18 +241,6 @@ impl Failover {
             actions.push(Action::Wait(self.deadline(upstreams)));
         }
         actions
-    }
-
-    /// Returns the routes on which the upstream rate-limits this client. After a stale response,
-    /// the driver records them in `outage::monitor`, which lets the client's next requests skip the
-    /// retries.
-    pub(crate) fn rate_limited_routes(
-        &self,
-        now: Instant,
-    ) -> impl Iterator<Item = (&RouteInfo, ObservedRateLimit)> {
-        self.routes
-            .iter()
-            .filter_map(move |route| route.observed_rate_limit(now))
     }
 
     /// Returns the phase that follows the current one, if the current one is over.
@@ -423,7 +372,7 @@ impl Failover {
             started.all(|route| route.should_start_next(next, upstreams, now))
         };
         if let Some((id, config)) = self.next_route.take_if(is_due) {
-            self.routes.push(Route::new(id, config, upstreams, now));
+            self.routes.push(Route::new(id, config, now));
             self.start_newest_route(upstreams, actions);
         }
     }
@@ -439,7 +388,7 @@ impl Failover {
         }
     }
 
-    /// Returns whether each started route has a final verdict. If the request is for a tag, and the
+    /// Returns whether each started route's retries are over. If the request is for a tag, and the
     /// client has a fallback, that fallback must have failed too.
     fn have_all_failed(&self, upstreams: &impl UpstreamView, now: Instant) -> bool {
         let mut routes = self.routes.iter();
@@ -459,23 +408,29 @@ impl Failover {
     }
 
     fn candidates(&self, upstreams: &impl UpstreamView, now: Instant) -> Vec<Candidate> {
+        // Without the agent, the client would meet what its own route meets. So the failure of a
+        // pull-through cache is no outage unless that route has one.
+        let own = self.routes.iter().find(|route| route.id == RouteId::Own);
+        let own_cause = own.map_or(Cause::Outage, |own| own.cause(upstreams, now));
         let mut candidates = Vec::new();
         for route in &self.routes {
-            let verdict = if route.may_be_rate_limited(upstreams, now) {
-                Verdict::Limiting
-            } else {
-                Verdict::Down
+            let cause = match (own_cause, route.cause(upstreams, now)) {
+                (Cause::Outage, Cause::Outage | Cause::ServerError) => Cause::Outage,
+                (Cause::Outage, _) => Cause::LocalOutage,
+                (own_cause, _) => own_cause,
             };
-            candidates.push(Candidate::new(route.id, verdict, route.config.policy));
+            let route = route.id;
+            candidates.push(Candidate { route, cause });
         }
         // A route that has not been started may yet start and fail, so lookups include its stale
         // response. That response must not be served, though, because the route's upstream has not
         // been asked. `ServingStale` begins only when all started routes have failed, so
         // `!have_all_failed` keeps the route out of `Action::ServeStale`.
-        if let Some((id, config)) = &self.next_route
+        if let Some((route, _)) = self.next_route
             && !self.have_all_failed(upstreams, now)
         {
-            candidates.push(Candidate::new(*id, Verdict::Down, config.policy));
+            let cause = own_cause;
+            candidates.push(Candidate { route, cause });
         }
         candidates
     }

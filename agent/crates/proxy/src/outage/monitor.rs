@@ -3,15 +3,10 @@
 //! Each upstream that has been suspect has a tokio task, which probes the upstream until it
 //! responds. The task also shows the upstream's outages in the log and the metrics.
 //!
-//! An upstream that is not down may still fail one client's requests, or let them hang. Both count
-//! as a *rate limit* on that client here, with or without status 429. The monitor remembers such
-//! limits, so that the client's next requests need not wait for the same verdict again.
-//!
 //! The monitor also keeps each upstream's *baseline* up to date. That is the response which a probe
 //! gets while the upstream works (see `probe`). It tells the upstream from a *gateway*, such as a
 //! load balancer, which responds even if the upstream behind it is down.
 
-use std::num::NonZeroUsize;
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
@@ -22,7 +17,6 @@ use darter_common::metrics::Metrics;
 use darter_facts::FactStore;
 use darter_facts::fact::FactValue;
 use darter_facts::peer_probe::PeerProbes;
-use darter_swarm::verdict::ObservedRateLimit;
 use darter_upstream::Upstream;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
@@ -39,15 +33,7 @@ use super::probe::{
 use super::route::{Suspicion, UpstreamView};
 use super::status::UpstreamStatus;
 use super::{RouteInfo, SILENCE_TIMEOUT, hot_restart};
-use crate::authorize::{OutageIdentity, Repository};
 use crate::background::BackgroundTasks;
-
-/// The number of rate limits that are remembered. A client whose record is evicted waits for a new
-/// verdict.
-const RATE_LIMITS_MAX: NonZeroUsize = NonZeroUsize::new(4096).unwrap();
-
-/// How long a rate limit is remembered.
-const RATE_LIMIT_TTL: Duration = Duration::from_secs(60);
 
 /// Probing stops when no request has found the upstream suspect for this long.
 const INTEREST_TTL: Duration = Duration::from_secs(24 * 3600);
@@ -76,17 +62,10 @@ const PEER_PROBE_INTERVAL: Duration = Duration::from_secs(3);
 /// The shortest time between two rounds of [`UpstreamMonitor::find_outage_extent`] for one host.
 const EXTENT_PROBE_INTERVAL: Duration = Duration::from_secs(10);
 
-/// An upstream, a repository, a client, and the requests that the limit covers. The last value is:
-/// - a tag or branch (`RouteInfo::mutable_ref`), for the requests for that tag or branch;
-/// - `None`, for all immutable content of the repository, such as its blobs;
-/// - an empty string, for all requests of the client. The repository is then
-///   `Repository::registry_root`, which stands for the whole registry.
-type RateLimitKey = (ProbeTarget, Repository, OutageIdentity, Option<String>);
-
 /// The status of an upstream that has been suspect, and the task that probes it.
 type MonitoredUpstream = (watch::Sender<UpstreamStatus>, AbortOnDropHandle<()>);
 
-/// The status of all upstreams, and the rate limits that they impose on clients.
+/// The status of all upstreams.
 pub(crate) struct UpstreamMonitor {
     pub(crate) prober: Arc<Prober>,
     facts: Arc<FactStore>,
@@ -97,10 +76,6 @@ pub(crate) struct UpstreamMonitor {
     statuses: Mutex<LruCache<ProbeTarget, MonitoredUpstream>>,
     /// Notified when any upstream's status changes.
     pub(crate) changed: Arc<Notify>,
-    rate_limits: Expiring<RateLimitKey, ObservedRateLimit>,
-    /// For each upstream and client, the repository of the latest request for a tag that got no
-    /// response.
-    last_hung_repository: Expiring<(ProbeTarget, OutageIdentity), Repository>,
     /// The upstreams whose baseline has been refreshed within [`BASELINE_INTERVAL`].
     has_recent_baseline: Arc<Expiring<ProbeTarget>>,
     /// The upstreams that have been probed for their challenge within [`CHALLENGE_PROBE_INTERVAL`].
@@ -125,8 +100,6 @@ impl UpstreamMonitor {
             metrics,
             statuses: Mutex::new(LruCache::new(UPSTREAMS_MAX)),
             changed: Arc::default(),
-            rate_limits: Expiring::new(RATE_LIMITS_MAX, RATE_LIMIT_TTL),
-            last_hung_repository: Expiring::new(RATE_LIMITS_MAX, RATE_LIMIT_TTL),
             has_recent_baseline: Arc::new(Expiring::new(UPSTREAMS_MAX, BASELINE_INTERVAL)),
             has_recent_challenge_probe: Expiring::new(UPSTREAMS_MAX, CHALLENGE_PROBE_INTERVAL),
             baseline_probes: BackgroundTasks::new(UPSTREAMS_MAX.get()),
@@ -161,16 +134,15 @@ impl UpstreamMonitor {
         });
     }
 
-    /// Records that the upstream has served a client, which ends any outage and the client's rate
-    /// limit. Call it only for a response that a gateway in front of `route.upstream` could not
-    /// have produced on its own, such as a manifest or a token.
+    /// Records that the upstream has served a client, which ends any outage. Call it only for a
+    /// response that a gateway in front of `route.upstream` could not have produced on its own,
+    /// such as a manifest or a token.
     pub(crate) fn record_served(&self, route: &RouteInfo) {
         let target = route.upstream.clone();
         let now = clock::now();
         let was_taken_for_gateway = self.gateway_answered_last_probe(&target);
         // The response counts as a successful probe that was sent just now.
         self.update(&target, |status| status.on_probe_result(Ok(()), now, now));
-        self.forget_rate_limits(route);
         // A baseline is needed only if the repository's policy allows stale responses. If the last
         // probe took this working upstream for a gateway, the baseline is wrong, and is refreshed
         // even within `BASELINE_INTERVAL`.
@@ -299,33 +271,6 @@ impl UpstreamMonitor {
             status.send_modify(edit);
         }
     }
-
-    /// Records that the upstream rate-limits the client of this route.
-    pub(crate) fn record_rate_limit(&self, route: &RouteInfo, limit: ObservedRateLimit) {
-        let [this_request, immutable_content, all_requests] = rate_limit_keys(route);
-        self.rate_limits.insert(this_request, limit);
-        self.rate_limits.insert(immutable_content, limit);
-        // Once the client's requests for tags have got no response in two repositories, the limit
-        // applies to all requests of the client.
-        if limit.is_silent() && route.mutable_ref.is_some() {
-            let client = (route.upstream.clone(), route.identity);
-            let earlier = self.last_hung_repository.get(&client);
-            if earlier.is_some_and(|repository| repository != route.repository) {
-                self.rate_limits.insert(all_requests, limit);
-            }
-            self.last_hung_repository
-                .insert(client, route.repository.clone());
-        }
-    }
-
-    /// Forgets the client's rate limits, because the upstream has responded to it.
-    pub(crate) fn forget_rate_limits(&self, route: &RouteInfo) {
-        self.last_hung_repository
-            .remove(&(route.upstream.clone(), route.identity));
-        for key in rate_limit_keys(route) {
-            self.rate_limits.remove(&key);
-        }
-    }
 }
 
 impl UpstreamView for UpstreamMonitor {
@@ -335,30 +280,6 @@ impl UpstreamView for UpstreamMonitor {
             None => UpstreamStatus::default(),
         }
     }
-
-    /// Returns the rate limit that a previous request of the same client has met on this route.
-    fn earlier_limit(&self, route: &RouteInfo) -> Option<ObservedRateLimit> {
-        let [this_request, _, all_requests] = rate_limit_keys(route);
-        self.rate_limits
-            .get(&this_request)
-            .or_else(|| self.rate_limits.get(&all_requests))
-    }
-}
-
-/// Returns the keys for a limit on this request, on the repository's immutable content, and on all
-/// requests of the client.
-///
-/// A limit on a tag also applies to the immutable content of its repository. If requests for tags
-/// get no response in two repositories, the limit applies to all requests of the client. A limit on
-/// immutable content does not apply to tags, so a request for a tag then waits for a verdict of its
-/// own.
-fn rate_limit_keys(route: &RouteInfo) -> [RateLimitKey; 3] {
-    let keys = [
-        (route.repository.clone(), route.mutable_ref.clone()),
-        (route.repository.clone(), None),
-        (route.repository.registry_root(), Some(String::new())),
-    ];
-    keys.map(|(repository, tag)| (route.upstream.clone(), repository, route.identity, tag))
 }
 
 /// Returns the start of the upstream's outage, if the operator is to be told of one.

@@ -85,7 +85,7 @@ pub(crate) enum ProbeRole {
     TokenService,
     /// The registry behind a pull-through cache, to which a client turns by itself after an error.
     ClientFallback,
-    /// A tag at that registry. Only an outage or a 429 counts as a failure. A refusal does not,
+    /// A tag at that registry. Only an outage counts as a failure. A refusal or a 429 does not,
     /// because the probe is anonymous and the client may have credentials.
     ClientFallbackTag,
 }
@@ -377,11 +377,10 @@ impl Prober {
             if is_tag && status == StatusCode::OK {
                 self.record_tag(target, response.headers(), sent_at);
             }
-            // A 429 shows that the upstream is up. It still fails the probe of a tag, which tests
-            // whether the client could resolve that tag.
+            // A 429 shows that the upstream is up.
             let is_from_upstream =
                 is_clearly_from_upstream(&response) || status == StatusCode::TOO_MANY_REQUESTS;
-            if (is_tag || !is_from_upstream)
+            if !is_from_upstream
                 && error_class_of(&response).is_some_and(ErrorClass::is_outage_or_rate_limit)
             {
                 return Err(ProbeError::Status(status));

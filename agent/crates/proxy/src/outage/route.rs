@@ -2,9 +2,7 @@
 //!
 //! A *route* is one way to the upstream: directly, or through a pull-through cache. "Cache" always
 //! means such a server here. A client's *fallback* is the registry behind the cache, to which the
-//! client turns by itself after an error. A verdict is *final* if it is `Down` or `Limiting`.
-//! Only these two verdicts allow a stale response. `Limiting` means that the upstream *limits* this
-//! client: it fails the client's requests, or lets them hang, although it is not down.
+//! client turns by itself after an error.
 //!
 //! A `RouteInfo` describes a route. Its `needed_upstreams` are the route's server and, if the agent
 //! signs in, the token service. Its `upstreams_to_probe` include a known token service even if the
@@ -18,21 +16,17 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use darter_config::WhenRegistryDown;
-use darter_swarm::verdict::{Attempts, ObservedRateLimit, UpstreamHealth, Verdict};
+use darter_swarm::verdict::{Attempts, UpstreamHealth, Verdict};
 use darter_upstream::UpstreamError;
 
-use super::RouteInfo;
 use super::probe::ProbeTarget;
 use super::status::UpstreamStatus;
+use super::{Cause, RouteInfo};
 
 /// Read access to what this node knows about upstreams, apart from the current request.
 pub(crate) trait UpstreamView {
     /// Returns what the probes have shown of an upstream.
     fn status(&self, upstream: &ProbeTarget) -> UpstreamStatus;
-
-    /// Returns the limit that an earlier request of the same client has met on `route`. It may have
-    /// shown as 429s, as other failures or as silence.
-    fn earlier_limit(&self, route: &RouteInfo) -> Option<ObservedRateLimit>;
 }
 
 /// One of a request's routes.
@@ -57,6 +51,8 @@ pub(crate) struct RouteConfig {
     pub(crate) is_for_api_root: bool,
     /// Whether the client uses the agent as a mirror, and so has other hosts to try after an error.
     pub(crate) uses_agent_as_mirror: bool,
+    /// See `ClientRequest::asks_again_as_last_resort`.
+    pub(crate) asks_again_as_last_resort: bool,
     /// Whether the route leads to a pull-through cache that gets none of the client's credentials.
     pub(crate) client_credentials_were_removed: bool,
     /// Whether the route is used only if the other one cannot be reached at all: its attempt has
@@ -93,6 +89,8 @@ pub(super) struct Route {
     attempts: Attempts,
     last_failure: Option<AttemptFailure>,
     verdict: Verdict,
+    /// See `Attempts::have_failed_while_up`.
+    has_failed_while_up: bool,
     /// Whether `take_suspicions` has decided if the route's upstreams need probes. Each retry and
     /// each failure resets this.
     has_raised_suspicion: bool,
@@ -100,23 +98,18 @@ pub(super) struct Route {
 
 impl Route {
     /// Creates a route whose first attempt is sent at `now`.
-    pub(super) fn new(
-        id: RouteId,
-        config: RouteConfig,
-        upstreams: &impl UpstreamView,
-        now: Instant,
-    ) -> Self {
+    pub(super) fn new(id: RouteId, config: RouteConfig, now: Instant) -> Self {
         let info = &config.info;
         // A stale response may be outdated if it is for a tag or branch. So may one for `/v2/`,
         // because the cluster can only guess which challenge the registry would send.
         let may_be_outdated = info.mutable_ref.is_some() || config.is_for_api_root;
-        let earlier_limit = upstreams.earlier_limit(info);
         Self {
             id,
-            attempts: Attempts::new(info.silence_timeout, may_be_outdated, earlier_limit, now),
+            attempts: Attempts::new(info.silence_timeout, may_be_outdated, now),
             config,
             last_failure: None,
             verdict: Verdict::Healthy,
+            has_failed_while_up: false,
             has_raised_suspicion: false,
         }
     }
@@ -126,28 +119,17 @@ impl Route {
             .on_failure(failure.retry_after, failure.is_rate_limited, now);
         self.last_failure = Some(failure);
         self.has_raised_suspicion = false;
-        if self.config.info.mutable_ref.is_none() {
-            self.end_retries_if_rate_limited(now);
-        }
-    }
-
-    /// Ends the attempts if the last failure was a 429. Call this if the stale response does not
-    /// depend on what a tag or branch points to. Waiting for the limit to end could then bring no
-    /// newer response.
-    pub(super) fn end_retries_if_rate_limited(&mut self, now: Instant) {
-        if self.attempts.was_last_failure_429() {
-            self.attempts.give_up(now);
-        }
     }
 
     pub(super) fn update_verdict(&mut self, upstreams: &impl UpstreamView, now: Instant) {
         let health = health_of(self.config.info.needed_upstreams(), upstreams);
         self.verdict = self.attempts.verdict(&health, now);
+        self.has_failed_while_up = self.attempts.have_failed_while_up(&health, now);
     }
 
     /// Records a retry if one is due, and returns whether the caller must send it.
     pub(super) fn retry_if_due(&mut self, now: Instant) -> bool {
-        let is_due = self.attempts.is_due(now) && !self.verdict.allows_stale_response();
+        let is_due = self.attempts.is_due(now) && !self.is_over();
         if is_due {
             self.attempts.on_attempt(now);
             self.has_raised_suspicion = false;
@@ -167,13 +149,9 @@ impl Route {
         }
         let needs_attempt = self.has_little_evidence() && self.has_failed_attempt();
         if needs_attempt {
-            // New `Attempts` would need a whole series of failures to show a limit again. So they
-            // inherit the failures so far as an `ObservedRateLimit`, with which one further failure
-            // is enough. That type is used even if the verdict was `Down`.
-            let limit = self.attempts.observed_rate_limit(now);
             let timeout = self.config.info.silence_timeout;
             let may_be_outdated = true;
-            self.attempts = Attempts::new(timeout, may_be_outdated, Some(limit), now);
+            self.attempts = Attempts::new(timeout, may_be_outdated, now);
         }
         self.attempts.extend_wait_if_hanging();
         needs_attempt
@@ -271,15 +249,20 @@ impl Route {
         self.last_failure.is_some()
     }
 
-    /// Returns whether the route has a final verdict. If there is a `fallback_tag`, probes must
-    /// also show that the fallback would fail to resolve that tag for the client.
+    /// Returns whether retries are over, because the upstream is down or is known not to be.
+    fn is_over(&self) -> bool {
+        self.verdict == Verdict::Down || self.has_failed_while_up
+    }
+
+    /// Returns whether the retries are over. If there is a `fallback_tag`, probes must also show
+    /// that the fallback would fail to resolve that tag for the client.
     pub(super) fn has_failed_conclusively(
         &self,
         upstreams: &impl UpstreamView,
         now: Instant,
     ) -> bool {
         let info = &self.config.info;
-        if !self.verdict.allows_stale_response() {
+        if !self.is_over() {
             return false;
         }
         if info.fallback_tag.is_none() {
@@ -291,9 +274,8 @@ impl Route {
             self.attempts
                 .probes_show_ongoing_outage(&upstreams.status(upstream).health, now)
         };
-        // A failed probe of the tag at the fallback may be a rate limit or an outage. Only a probe
-        // of the fallback's root tells which, and `when_registry_down: allow` applies only in an
-        // outage.
+        // Only a probe of the fallback's root tells whether more than the tag fails there, which
+        // `when_registry_down: allow` requires.
         let has_probe_result = |root| is_down(root) || self.has_responded(root, upstreams);
         info.fallback_root_and_tag().any(is_down)
             && info.client_fallback_registry.iter().all(has_probe_result)
@@ -323,30 +305,37 @@ impl Route {
                 })
     }
 
-    /// Returns whether the failures could be a limit on this client or node, and not an outage.
-    pub(super) fn may_be_rate_limited(&self, upstreams: &impl UpstreamView, now: Instant) -> bool {
-        match self.verdict {
-            Verdict::Healthy | Verdict::Suspect => self.attempts.was_last_failure_429(),
-            Verdict::Limiting => true,
-            Verdict::Down => {
-                let info = &self.config.info;
-                let is_down_for_all_nodes = |upstream| {
-                    let status = upstreams.status(upstream);
-                    self.probes_show_outage(&status, now) && !status.may_rate_limit_this_node()
-                };
-                let may_be_up = |fallback| {
-                    let status = upstreams.status(fallback);
-                    self.has_responded(fallback, upstreams)
-                        || (self.probes_show_outage(&status, now)
-                            && status.may_rate_limit_this_node())
-                };
-                // For a tag or branch, a cache that is down does not count as an outage while the
-                // fallback may be up.
-                !info.needed_upstreams().any(is_down_for_all_nodes)
-                    || (info.mutable_ref.is_some()
-                        && info.client_fallback_registry.iter().any(may_be_up))
-            }
+    /// Returns why the route fails. While that is still open, it is assumed to be an outage.
+    pub(super) fn cause(&self, upstreams: &impl UpstreamView, now: Instant) -> Cause {
+        if self.verdict == Verdict::Down {
+            return if self.may_be_down_for_this_node_only(upstreams, now) {
+                Cause::LocalOutage
+            } else {
+                Cause::Outage
+            };
         }
+        match self.last_failure {
+            _ if !self.has_failed_while_up => Cause::Outage,
+            Some(failure) if !failure.is_rate_limited => Cause::ServerError,
+            _ => Cause::LimitedOrSlow,
+        }
+    }
+
+    fn may_be_down_for_this_node_only(&self, upstreams: &impl UpstreamView, now: Instant) -> bool {
+        let info = &self.config.info;
+        let is_down_for_all_nodes = |upstream| {
+            let status = upstreams.status(upstream);
+            self.probes_show_outage(&status, now) && !status.may_rate_limit_this_node()
+        };
+        let may_be_up = |fallback| {
+            let status = upstreams.status(fallback);
+            self.has_responded(fallback, upstreams)
+                || (self.probes_show_outage(&status, now) && status.may_rate_limit_this_node())
+        };
+        // For a tag or branch, a cache that is down does not count as an outage while the fallback
+        // may be up.
+        !info.needed_upstreams().any(is_down_for_all_nodes)
+            || (info.mutable_ref.is_some() && info.client_fallback_registry.iter().any(may_be_up))
     }
 
     /// Returns whether the upstream, or the registry behind a cache, may be about to respond with a
@@ -382,7 +371,7 @@ impl Route {
             .health
             .are_probes_hanging(now);
         self.has_failed_attempt()
-            || self.verdict.allows_stale_response()
+            || self.is_over()
             || (self.verdict == Verdict::Suspect && do_probes_hang)
     }
 
@@ -390,7 +379,8 @@ impl Route {
     /// route. That applies only to a client that uses the agent as a mirror, and so tries the
     /// registry next. The client may succeed there in two cases. If the agent cannot connect, the
     /// client may have a network path that the agent lacks. If this route leads to a cache, the
-    /// registry behind that cache may still respond.
+    /// registry behind that cache may still respond. A client that asks again as a last resort
+    /// gains nothing by waiting either.
     pub(super) fn reason_to_abandon(
         &self,
         upstreams: &impl UpstreamView,
@@ -404,7 +394,8 @@ impl Route {
         }
         let mut fallback = info.client_fallback_registry.iter();
         let can_fall_back = fallback.any(|root| self.has_responded(root, upstreams));
-        can_fall_back.then(|| Arc::new(UpstreamError::Stalled))
+        (can_fall_back || self.config.asks_again_as_last_resort)
+            .then(|| Arc::new(UpstreamError::Stalled))
     }
 
     /// Returns whether a request with two routes need not wait any longer for this one.
@@ -419,15 +410,6 @@ impl Route {
         }
     }
 
-    /// Returns the route's description and the observed limit, if the upstream limits this client.
-    pub(super) fn observed_rate_limit(
-        &self,
-        now: Instant,
-    ) -> Option<(&RouteInfo, ObservedRateLimit)> {
-        let is_limited = self.verdict == Verdict::Limiting;
-        is_limited.then(|| (&self.config.info, self.attempts.observed_rate_limit(now)))
-    }
-
     /// Returns the first time after `now` at which a retry is due or the verdict may change.
     pub(super) fn deadline(&self, upstreams: &impl UpstreamView, now: Instant) -> Option<Instant> {
         let info = &self.config.info;
@@ -438,10 +420,11 @@ impl Route {
         self.attempts.deadline(&health, now)
     }
 
-    /// Returns whether the request is for a tag or branch, and its verdict rests only on silence or
-    /// on a single failure.
+    /// Returns whether the request is for a tag or branch, and the verdict `Down` rests only on
+    /// silence or on a single failure.
     fn has_little_evidence(&self) -> bool {
         self.config.info.mutable_ref.is_some()
+            && self.verdict == Verdict::Down
             && (!self.has_failed_attempt() || self.attempts.has_single_failure())
     }
 

@@ -174,6 +174,7 @@ impl OutcomeResolver {
     ) -> FailoverDriver<'a> {
         let stale = StaleResponder {
             adapters: &self.adapters,
+            direct_request: direct_route_request,
             member_queries: &self.member_queries,
             recently_logged_stale: &self.recently_logged_stale,
         };

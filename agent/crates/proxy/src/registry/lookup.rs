@@ -3,7 +3,8 @@
 //! 1. With the setting `manifest_ttl`, another node's grant for the same credentials lets the swarm
 //!    serve the manifest.
 //! 2. For a digest, this node's own grant lets the swarm serve the manifest. A *check*, which is a
-//!    HEAD at the registry, can get that grant.
+//!    HEAD at the registry, can get that grant. A cached one counts only with `manifest_ttl` or
+//!    `tag_ttl`.
 //! 3. With the setting `tag_ttl`, a tag is resolved to the digest that a member has received from
 //!    the registry within that time. The lookup then continues as for a digest.
 //! 4. The client's request goes to the registry.
@@ -378,10 +379,16 @@ async fn authorize(
     let repository = &request.repository;
     let grant = if needs_get_grant {
         let grant = authorizer.cached_grant_from_get(repository, upstream_request, digest);
+        let grant = grant.filter(|_| request.reuses_grants());
         grant.map(|grant| (grant.length, grant.headers))
     } else {
         let item = RepositoryItem::manifest(digest);
-        match authorizer.check(upstream_request, repository, item).await {
+        let access_result = if request.reuses_grants() {
+            authorizer.check(upstream_request, repository, item).await
+        } else {
+            authorizer.confirm(upstream_request, repository, item).await
+        };
+        match access_result {
             AccessResult::Granted { length, headers } => Some((length, headers)),
             // The check was a HEAD, whose response has no body. A challenge needs none, so it is
             // passed on to the client.

@@ -174,6 +174,10 @@ pub(super) async fn fetch(
         );
         return Ok(served);
     }
+    let identity = request.principal().identity;
+    request
+        .outage_grants()
+        .record_children(repository, identity, manifest_info.digest, &bytes);
     authorizer.record_manifest_get(
         repository,
         client_upstream_request,

@@ -1,5 +1,4 @@
-//! Builds stale responses for manifests, blobs and referrers, while their registry is down or
-//! rate-limits a client.
+//! Builds stale responses for manifests, blobs and referrers, while their registry is down.
 //!
 //! The registry's responses are recorded as facts while it works. A node asks the cluster for the
 //! newest of these, so it can serve an image even if it has never seen the image or the client.
@@ -8,7 +7,6 @@
 //! a registry has deleted or refused.
 
 use std::sync::atomic::Ordering;
-use std::time::Duration;
 
 use darter_common::clock::WallTime;
 use darter_common::hash::sha256;
@@ -20,30 +18,23 @@ use darter_facts::possession::readable_tasks;
 use darter_facts::tag;
 use darter_swarm::tags::ManifestInfo;
 use darter_tracker::{Digest, TaskId};
-use darter_upstream::ErrorClass;
 use http::header::ACCEPT;
-use http::{HeaderMap, Method, StatusCode};
-use tokio::time::{sleep, timeout};
+use http::{HeaderMap, StatusCode};
 
 use super::lookup::tag_query;
 use super::request::{RegistryRequest, tag_subjects};
 use super::withdraw::with_only_credentials;
 use super::{manifest, password, referrers, shared};
-use crate::adapter::Grant;
+use crate::adapter::{Adapter as _, Grant};
 use crate::authorize::headers::{
     accepts, accepts_index_for, default_blob_headers, default_manifest_headers,
 };
 use crate::authorize::{Principal, RepositoryItem, StaleAccess, StaleTerms};
 use crate::client_request::CONDITIONAL_HEADERS;
-use crate::outage::{SILENCE_TIMEOUT, StaleResponse};
+use crate::outage::StaleResponse;
+use crate::outage::storage::StorageCheck;
 use crate::outcome::{Failure, Reply};
 use crate::{documents, open};
-
-/// The delay before each request of [`is_back_end_down`]. All these requests must fail for the
-/// registry's back end, such as its storage, to count as down. There are several requests, because
-/// a single stray failure must not make `when_registry_down: allow` apply, which serves clients
-/// without a grant.
-const BACK_END_CHECK_DELAYS_MS: [u64; 4] = [0, 200, 300, 500];
 
 /// Returns the stale response to a request, if the cluster has one and `terms` allow it. `terms`
 /// say which outage policy applies to this request, and whether the grants of the node identity
@@ -71,48 +62,22 @@ pub(super) async fn stale_response<'a>(
     }
 }
 
-/// Returns whether the registry cannot serve the requested blob or manifest although its root
-/// (`/v2/`) responds, as when it has lost its storage.
-///
-/// A result of `true` lets `when_registry_down: allow` serve the client without a grant, so the
-/// client must not be able to provoke it. This function's requests therefore carry none of the
-/// client's credentials, except a password that the registry has accepted. And a 503 does not count
-/// as a failure here, because a rate limiter may send it.
-pub(super) async fn is_back_end_down(request: &RegistryRequest<'_>) -> bool {
-    let services = request.services;
-    // An attempt at the client's request must have ended in an error, and the last such error must
-    // not be a 429. Mere silence does not show that the registry has lost its storage, and after a
-    // silence the client has no time left to wait for the requests below.
-    if !request.has_no_query_string()
-        || request.client_request.is_rate_limited()
-        || !request
-            .client_request
-            .notes
-            .has_seen_outage_error
-            .load(Ordering::Relaxed)
-    {
-        return false;
+/// Returns the check of whether the registry has lost the storage of the requested item. Its root
+/// (`/v2/`) checks credentials without that storage.
+pub(super) async fn storage_check(request: &RegistryRequest<'_>) -> Option<StorageCheck> {
+    if !request.has_no_query_string() || request.path.resource == Resource::Root {
+        return None;
     }
-    let stripped_request = password::with_only_accepted_password(request).await;
-    let upstream_request = with_only_credentials(stripped_request);
-    let follows_redirects = true;
-    for delay in BACK_END_CHECK_DELAYS_MS.map(Duration::from_millis) {
-        sleep(delay).await;
-        let head = services.forwarder.send_without_body(
-            &Method::HEAD,
-            &upstream_request,
-            follows_redirects,
-        );
-        let result = timeout(SILENCE_TIMEOUT, head).await;
-        let Ok(Ok(response)) = result else {
-            return false;
-        };
-        // A 503 has the class `Overloaded`, and not `Down`.
-        if !matches!(response.error, Some((ErrorClass::Down, _))) {
-            return false;
-        }
-    }
-    true
+    let content = with_only_credentials(password::with_only_accepted_password(request).await);
+    let sign_in_url = if Principal::of(&content).identity.is_anonymous() {
+        None
+    } else {
+        Some(request.route_info()?.upstream.url)
+    };
+    Some(StorageCheck {
+        content,
+        sign_in_url,
+    })
 }
 
 /// If the cluster knows the content and has withheld it from the client on purpose, records the
@@ -141,18 +106,20 @@ fn reason_for_withholding(request: &RegistryRequest<'_>) -> Option<&'static str>
              serve it until the registry has served it again",
         );
     }
+    if client_request.asks_again_as_last_resort() && request.repository.allows_stale() {
+        return Some(
+            "the registry has failed, so containerd asks it directly. The cluster stands in only \
+             at the agent's last entry in hosts.toml, which `darter node configure` writes",
+        );
+    }
     if !client_request.notes.is_stale_denied.load(Ordering::Relaxed) {
         return None;
     }
     Some(match request.repository.when_registry_down {
         WhenRegistryDown::Deny => "the registry is down, and when_registry_down is deny",
         WhenRegistryDown::Allow => {
-            "the registry fails for this client but is not down, so `when_registry_down: allow` is \
+            "the registry fails only for this node or client, so `when_registry_down: allow` is \
              treated as `seen`, and the registry has not given the image to these credentials"
-        }
-        WhenRegistryDown::Seen if client_request.is_rate_limited() => {
-            "the registry has answered 429. The cluster knows the image, but under a rate limit it \
-             serves only credentials that have pulled it. The node identity does not count then"
         }
         WhenRegistryDown::Seen if client_request.node_identity.is_some() => {
             "the registry has failed. The cluster knows the image, but this login has no access on \
@@ -161,10 +128,10 @@ fn reason_for_withholding(request: &RegistryRequest<'_>) -> Option<&'static str>
         }
         WhenRegistryDown::Seen => {
             "the registry has failed. The cluster knows the image, but when_registry_down is seen, \
-             and this login has neither pulled it nor been let into the repository within \
-             login_ttl, or was refused since. If each node gets a password of its own from its \
-             cloud, this node needs a credential_provider whose matchImages covers the registry. \
-             `darter images` says who would get each image"
+             and this login has not pulled it within login_ttl, or was refused since. If each \
+             node gets a password of its own from its cloud, this node needs a \
+             credential_provider whose matchImages covers the registry. `darter images` says who \
+             would get each image"
         }
     })
 }
@@ -211,8 +178,8 @@ async fn permitted_fact(
     let decision = grants.check_stale_access(&request.repository, terms, identity, subject, digest);
     match decision.await {
         StaleAccess::Granted(fact) => Some(fact),
-        StaleAccess::Denied => deny_stale(request),
-        StaleAccess::UnconfirmedOrWithdrawn => None,
+        StaleAccess::Denied if !terms.is_public_only => deny_stale(request),
+        StaleAccess::Denied | StaleAccess::UnconfirmedOrWithdrawn => None,
     }
 }
 
@@ -359,8 +326,7 @@ async fn stale_manifest<'a>(
     let servable = manifest::describe_if_swarm_can_serve(digest, recorded.length, &headers)?;
     // The fact may come from a HEAD, so under a rate limit it is possible that no node has the
     // manifest's bytes. The client must then get the 429, without waiting for retries.
-    if request.client_request.is_rate_limited() && !manifest::is_in_cluster(request, servable).await
-    {
+    if terms.is_public_only && !manifest::is_in_cluster(request, servable).await {
         return None;
     }
     Some(StaleResponse::new(

@@ -1,24 +1,22 @@
-//! Recognises the registries that *meter* the GETs of manifests: they count each against a quota,
-//! as Docker Hub does. Only at such a registry does the agent replace a client's GET of a manifest
-//! with a HEAD that checks the client's access, and then serve the manifest from the cache or the
-//! peers. At any other registry, the agent sends the GET, for two reasons. The registry's
-//! vulnerability scanner may refuse a GET but allow a HEAD. And the registry may record that an
-//! image was pulled only when it gets a GET.
+//! Recognises Docker Hub, which *meters* the GETs of manifests: it counts each against a quota.
+//! Only there does the agent replace a client's GET of a manifest with a HEAD that checks the
+//! client's access, and then serve the manifest from the cache or the peers. Any other registry
+//! gets the GET, even if it reports a quota: its vulnerability scanner may refuse a GET but allow a
+//! HEAD, and it may record only a GET as a pull.
 //!
 //! Docker Hub counts no HEAD, and reports its quota in the responses to both methods:
 //! <https://docs.docker.com/docker-hub/usage/pulls/>
 //!
 //! Metering is a property of the server that the agent contacts, and not of the registry in the
 //! image's name. A pull-through cache in front of Docker Hub therefore counts as metered only in
-//! the repositories for which it passes Docker Hub's quota headers on.
+//! the repositories for which it passes Docker Hub's own header on.
 
 use std::num::NonZeroUsize;
 use std::time::Duration;
 
 use darter_common::expiring::Expiring;
-use darter_common::headers::list_elements;
 use darter_common::host::DOCKER_HUB_HOSTS;
-use http::{HeaderMap, HeaderName, Method, Response, StatusCode};
+use http::{HeaderName, Method, Response, StatusCode};
 
 use crate::authorize::Repository;
 
@@ -31,17 +29,6 @@ const REPOSITORY_TTL: Duration = Duration::from_secs(3600);
 /// How long after a 429 the next GET of a manifest is expected to get a 429 too. This covers a
 /// runtime's retries of one pull.
 const EXHAUSTED_TTL: Duration = Duration::from_secs(10);
-
-/// The shortest *window*, the period to which a limit applies, that counts as a quota of pulls.
-/// Gateways use the same headers for limits per second or minute, and those limits count a HEAD
-/// too, so a HEAD would save nothing.
-const WINDOW_SECONDS_MIN: u64 = 3600;
-
-/// The headers whose parameter `w` is the window in seconds, as in `100;w=21600`.
-const QUOTA_HEADERS: [HeaderName; 2] = [
-    HeaderName::from_static("ratelimit-limit"),
-    HeaderName::from_static("ratelimit-remaining"),
-];
 
 /// The header that names the account or address whose quota Docker Hub has charged.
 const QUOTA_OWNER_HEADER: HeaderName = HeaderName::from_static("docker-ratelimit-source");
@@ -87,22 +74,12 @@ impl Quotas {
         } else if method == Method::GET {
             self.exhausted.remove(repository);
         }
-        if reports_quota(response.headers()) {
+        if response.headers().contains_key(QUOTA_OWNER_HEADER) {
             self.metered.insert(repository.clone(), ());
         } else if method == Method::GET && response.status().is_success() {
             self.metered.remove(repository);
         }
     }
-}
-
-fn reports_quota(headers: &HeaderMap) -> bool {
-    let is_long_window = |parameter: &str| {
-        let seconds = parameter.trim().strip_prefix("w=").map(str::parse::<u64>);
-        matches!(seconds, Some(Ok(WINDOW_SECONDS_MIN..)))
-    };
-    let has_long_window =
-        |name| list_elements(headers, name).any(|quota| quota.split(';').any(is_long_window));
-    headers.contains_key(QUOTA_OWNER_HEADER) || QUOTA_HEADERS.iter().any(has_long_window)
 }
 
 #[cfg(test)]
@@ -121,15 +98,11 @@ mod tests {
     }
 
     #[test]
-    fn a_repository_is_metered_if_it_reports_a_quota_of_hours() {
+    fn only_docker_hub_s_header_makes_a_repository_metered() {
         for (status, name, value, expected) in [
-            (200, "ratelimit-limit", "100;w=21600", true),
-            (200, "ratelimit-limit", "10, 10;w=1, 500; w=3600", true),
-            (429, "ratelimit-remaining", "0;w=21600", true),
             (200, "docker-ratelimit-source", "192.0.2.1", true),
-            (200, "ratelimit-limit", "2000", false),
-            (200, "ratelimit-limit", "600;w=60", false),
-            (200, "ratelimit-limit", "600;w=long", false),
+            (429, "docker-ratelimit-source", "192.0.2.1", true),
+            (200, "ratelimit-limit", "100;w=21600", false),
             (429, "retry-after", "3600", false),
         ] {
             let quotas = Quotas::new();

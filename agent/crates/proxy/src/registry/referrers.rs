@@ -6,7 +6,6 @@ use darter_facts::fact::{FactValue, Subject};
 use darter_swarm::tags::ManifestType;
 use darter_tracker::Digest;
 use http::StatusCode;
-use tokio::time::Instant;
 
 use super::request::RegistryRequest;
 use crate::authorize::headers::known_manifest_type;
@@ -31,14 +30,18 @@ pub(super) fn fact_subject(request: &RegistryRequest<'_>, digest: Digest) -> Opt
     .then(|| Subject::Document(format!("referrers/{digest}?{query}")))
 }
 
-/// Asks the registry for the list, and saves it under `subject`.
-pub(super) async fn fetch(request: &RegistryRequest<'_>, subject: Subject) -> Outcome {
+/// Asks the registry for the referrers of `manifest`, and saves the list under `subject`.
+pub(super) async fn fetch(
+    request: &RegistryRequest<'_>,
+    manifest: Digest,
+    subject: Subject,
+) -> Outcome {
     let services = request.services;
     let mut upstream_request = request.client_request.upstream_request.clone();
     // The list can be saved only if it arrives whole, and in an encoding that the agent can decode.
     rewrite::ask_for_rewritable_response(&mut upstream_request.headers);
     let method = &request.client_request.method;
-    let requested_at = Instant::now();
+    let requested_at = WallTime::now();
     let follows_redirects = false;
     let response_future =
         services
@@ -52,11 +55,15 @@ pub(super) async fn fetch(request: &RegistryRequest<'_>, subject: Subject) -> Ou
     {
         let authorizer = services.authorizer.clone();
         let repository = request.repository.clone();
-        // The principal is the client, as its credentials identify it.
-        let principal = request.principal();
-        // The response gives the client a grant for the repository, but for no particular image.
-        let served_image = None;
-        authorizer.record_served(&repository, &principal, served_image, requested_at);
+        // Some registries list referrers for anybody, so the response grants nothing. It shows only
+        // that a list for an anonymous client is as public as its manifest. An anonymous grant
+        // covers what was known at its time, so such a list counts as known since its manifest.
+        let manifest_fact = request.local_fact(&Subject::Manifest(manifest));
+        let is_as_public = request.principal().identity.is_anonymous();
+        let known_since = manifest_fact
+            .value()
+            .filter(|_| is_as_public)
+            .map(|_| manifest_fact.first_confirmed_at);
         response = documents::save_while_streaming(
             services,
             &request.repository,
@@ -66,14 +73,7 @@ pub(super) async fn fetch(request: &RegistryRequest<'_>, subject: Subject) -> Ou
                 let Ok((saved, _body)) = save_result else {
                     return;
                 };
-                // A fact keeps both the first and the last time at which it was confirmed. In an
-                // outage, an anonymous grant covers only content that was first confirmed by the
-                // time at which the client's token was issued. So for an anonymous client, the list
-                // is recorded with that time, as well as with the time of the request.
-                for confirmed_at in principal
-                    .confirmation_times(requested_at)
-                    .map(WallTime::from_instant)
-                {
+                for confirmed_at in std::iter::once(requested_at).chain(known_since) {
                     let value = FactValue::Response(saved.clone().into());
                     outage_grants.record(&repository, subject.clone(), value, confirmed_at);
                 }

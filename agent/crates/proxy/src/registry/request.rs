@@ -340,11 +340,28 @@ impl<'a> RegistryRequest<'a> {
         authorizer.principal(&self.repository, &self.client_request.upstream_request)
     }
 
-    /// Checks whether the client may read `item` at the URL that it has requested.
-    pub(super) async fn authorize(&self, item: RepositoryItem) -> AccessResult {
+    /// Checks whether the client may read the blob at the URL that it has requested.
+    pub(super) async fn authorize_blob(&self, digest: Digest) -> AccessResult {
         let request = &self.client_request.upstream_request;
         let authorizer = &self.services.authorizer;
-        authorizer.check(request, &self.repository, item).await
+        let item = RepositoryItem::blob(digest);
+        if self.reuses_grants() {
+            authorizer.check(request, &self.repository, item).await
+        } else {
+            authorizer.confirm(request, &self.repository, item).await
+        }
+    }
+
+    /// Returns whether the operator spares the registry requests, with `tag_ttl` or `manifest_ttl`.
+    /// Otherwise the registry authorizes each request itself.
+    pub(super) fn reuses_grants(&self) -> bool {
+        let client_request = self.client_request;
+        let tag_ttl = self.state.tags.ttls.for_registry(
+            &client_request.named_server,
+            &client_request.contacted_server,
+        );
+        !tag_ttl.is_zero()
+            || (self.state.grant_sharing.is_some() && client_request.is_upstream_trusted)
     }
 
     /// Describes the requested blob. `grant` is an error if the blob must bypass the swarm, and

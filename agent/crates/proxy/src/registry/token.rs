@@ -16,7 +16,6 @@ use bytes::Bytes;
 use darter_common::registry::RegistryPath;
 use darter_common::server::Server;
 use darter_config::WhenRegistryDown;
-use darter_swarm::verdict::Verdict;
 use darter_upstream::{UpstreamError, UpstreamRequest, token};
 use futures_util::future::BoxFuture;
 use http::header::{ACCEPT_ENCODING, AUTHORIZATION, CACHE_CONTROL, CONTENT_LENGTH};
@@ -28,7 +27,7 @@ use tokio::time::Instant;
 use super::password::{self, PasswordTest, PasswordTestReason};
 use super::request::RegistryState;
 use crate::adapter::{Adapter, Description, Services};
-use crate::authorize::{IssuedToken, OutageIdentity, Repository};
+use crate::authorize::{IssuedToken, OutageIdentity, Repository, StaleTerms};
 use crate::client_request::ClientRequest;
 use crate::forward::UpstreamResponse;
 use crate::outage::probe::ProbeTarget;
@@ -129,20 +128,10 @@ impl Adapter for TokenRequest<'_> {
         })
     }
 
-    fn stale_response(
-        &self,
-        _: WhenRegistryDown,
-        _: Verdict,
-    ) -> BoxFuture<'_, Option<StaleResponse<'_>>> {
+    fn stale_response(&self, _: StaleTerms) -> BoxFuture<'_, Option<StaleResponse<'_>>> {
         Box::pin(async move {
             let form = TokenForm::parse(self.client_request, self.target);
             let reply = self.substitute_token(&form)?;
-            // If the token service is rate-limiting this client, and the cluster would serve the
-            // client no image, a substitute token is useless. The client would get its 429 anyway,
-            // only later.
-            if self.client_request.is_rate_limited() && !self.may_get_stale_image(&form).await {
-                return None;
-            }
             Some(StaleResponse::ready(Ok(reply)))
         })
     }
@@ -386,31 +375,6 @@ impl TokenRequest<'_> {
         let no_store = HeaderValue::from_static("no-store");
         reply.response.headers_mut().insert(CACHE_CONTROL, no_store);
         Some(reply)
-    }
-
-    /// Returns whether the cluster might serve this client an image in an outage. It might if the
-    /// registry has any shared repository, or if this client or anonymous clients have a grant for
-    /// a requested repository.
-    async fn may_get_stale_image(&self, form: &TokenForm) -> bool {
-        if let Some(images) = &self.state.images
-            && let Ok(registry) = self.target.registry.authority().parse()
-            && images.repositories().has_shared_repository(&registry)
-        {
-            return true;
-        }
-        let Some(identity) = self.identity(form) else {
-            return false;
-        };
-        let grants = &self.services.authorizer.outage_grants;
-        for name in self.repositories(form) {
-            if grants
-                .had_own_or_public_access(&self.repository(name), identity)
-                .await
-            {
-                return true;
-            }
-        }
-        false
     }
 
     /// Returns the identity that stands for the client's credentials, or `None` if the agent cannot

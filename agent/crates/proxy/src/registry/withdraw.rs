@@ -29,8 +29,7 @@ use bytes::Bytes;
 use darter_common::image::manifest_accept_header;
 use darter_common::registry::Resource;
 use darter_config::WhenRegistryDown;
-use darter_facts::fact::{Fact, Grantee, Subject};
-use darter_swarm::tags::TagUpdate;
+use darter_facts::fact::Fact;
 use darter_tracker::Digest;
 use darter_upstream::{UpstreamError, UpstreamRequest, retain_only_credentials};
 use futures_util::future::join_all;
@@ -41,7 +40,6 @@ use tokio::time::timeout;
 
 use super::password::{self, PasswordTest, PasswordTestReason};
 use super::request::RegistryRequest;
-use super::tags::TagQuery;
 use crate::adapter::Adapter as _;
 use crate::authorize::headers::docker_content_digest;
 use crate::authorize::{AccessResult, IdentityProof, OutageIdentity, RepositoryItem, check_file};
@@ -287,27 +285,8 @@ async fn forget_item(request: &RegistryRequest<'_>, item: RepositoryItem) {
 
 /// Ends the grants of these identities in the request's repository.
 async fn revoke(request: &RegistryRequest<'_>, identities: &[OutageIdentity]) {
-    let was_readable_without_token = request
-        .local_fact(&Subject::Access(Grantee::NoCredentials))
-        .value()
-        .is_some();
     let authorizer = &request.services.authorizer;
     authorizer.revoke(&request.repository, identities).await;
-    // Even a public repository may demand that clients get an anonymous token. So the refusal of a
-    // request without credentials shows a change only if such requests had a grant.
-    let is_now_private = identities.contains(&OutageIdentity::AnonymousToken)
-        || (was_readable_without_token && identities.contains(&OutageIdentity::NoCredentials));
-    if is_now_private && request.repository.allows_stale() {
-        // To record that a repository is public, members of release 0.2.0 (commit 13a7c7a) store a
-        // tag with an empty name at that tag's home. That record must be removed too.
-        let public_marker_tag = TagQuery::for_any_accept_header(&request.repository, "").tag;
-        request
-            .state
-            .tags
-            .homes
-            .tell(public_marker_tag, TagUpdate::Forget)
-            .await;
-    }
 }
 
 /// Ends the client's grants in all repositories of the registry, if a 401 with the headers

@@ -8,14 +8,14 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use darter_common::server::Server;
-use darter_config::WhenRegistryDown::{Allow, Seen};
-use darter_swarm::verdict::Attempts;
+use darter_config::WhenRegistryDown::{self, Allow, Seen};
 use darter_upstream::dial::DialError;
 use http::StatusCode;
 
 use super::Phase::*;
 use super::*;
 use crate::authorize::{OutageIdentity, Repository};
+use crate::outage::RouteInfo;
 use crate::outage::probe::{ProbeError, ProbeRole, ProbeTarget};
 use crate::outage::status::UpstreamStatus;
 
@@ -72,8 +72,7 @@ struct Case {
     is_tag: bool,
     is_root: bool,
     has_node_identity: bool,
-    /// Whether the client's previous request has ended with the verdict `Limiting`.
-    was_limited: bool,
+    asks_again: bool,
     /// Whether probes have shown an outage before the request begins.
     was_down: bool,
     policy: WhenRegistryDown,
@@ -91,7 +90,7 @@ const BLOB: Case = Case {
     is_tag: false,
     is_root: false,
     has_node_identity: false,
-    was_limited: false,
+    asks_again: false,
     was_down: false,
     policy: Seen,
     stale: Stale::Granted,
@@ -114,13 +113,14 @@ const PRIVATE: Case = Case {
 #[derive(Debug, PartialEq)]
 enum End {
     Authoritative(RouteId),
-    ServedStale(Verdict, WhenRegistryDown),
+    /// The cluster is asked to serve for this cause. `pipeline::answer::stale` decides the terms.
+    ServedStale(Cause),
     LastFailure,
     Abandoned,
 }
+use Cause::{LimitedOrSlow, LocalOutage, Outage, ServerError};
 use End::{Abandoned, Authoritative, LastFailure, ServedStale};
 use RouteId::{Own, Via};
-use Verdict::{Down, Limiting};
 
 /// The upstreams, with a simple version of the monitor that probes them.
 struct World {
@@ -137,14 +137,6 @@ struct World {
 impl UpstreamView for World {
     fn status(&self, upstream: &ProbeTarget) -> UpstreamStatus {
         self.statuses.get(upstream).cloned().unwrap_or_default()
-    }
-
-    fn earlier_limit(&self, _: &RouteInfo) -> Option<ObservedRateLimit> {
-        let mut previous = Attempts::new(Duration::ZERO, false, None, self.now);
-        previous.on_failure(Duration::ZERO, false, self.now);
-        self.case
-            .was_limited
-            .then(|| previous.observed_rate_limit(self.now))
     }
 }
 
@@ -179,6 +171,7 @@ impl Case {
             has_node_identity: self.has_node_identity,
             is_for_api_root: self.is_root,
             uses_agent_as_mirror: self.is_mirrored || self.fallback.is_some(),
+            asks_again_as_last_resort: self.asks_again,
             client_credentials_were_removed: id == Via,
             is_last_resort_route: id == Via && self.is_last_resort,
         }
@@ -207,8 +200,10 @@ impl Case {
     fn stale_kind(&self, candidate: &Candidate) -> Option<StaleKind> {
         match self.stale {
             Stale::Granted => Some(StaleKind::Content),
-            Stale::Private if candidate.policy == Allow => Some(StaleKind::Content),
-            Stale::GrantedToNode if candidate.verdict == Down => Some(StaleKind::Content),
+            Stale::Private if self.policy == Allow && candidate.cause == Outage => {
+                Some(StaleKind::Content)
+            }
+            Stale::GrantedToNode if candidate.cause == Outage => Some(StaleKind::Content),
             Stale::Token => Some(StaleKind::SignIn),
             Stale::Private | Stale::GrantedToNode | Stale::Nothing => None,
         }
@@ -300,7 +295,7 @@ fn play(case: Case) -> (End, u128, Vec<Phase>) {
     }
     let start = world.now;
     let via = case.via.map(|_| case.route(Via));
-    let mut failover = Failover::new(case.route(Own), via, &world, start);
+    let mut failover = Failover::new(case.route(Own), via, start);
     let mut phases = Vec::new();
     let mut event = Event::Started;
     let mut stale_result = None;
@@ -324,7 +319,7 @@ fn play(case: Case) -> (End, u128, Vec<Phase>) {
                 Action::ServeStale(mut candidates) => {
                     candidates.retain(|candidate| case.stale_kind(candidate).is_some());
                     if let Some(served) = candidates.first() {
-                        break 'events ServedStale(served.verdict, served.policy);
+                        break 'events ServedStale(served.cause);
                     }
                     stale_result = Some(Event::StaleUnavailable);
                 }
@@ -383,7 +378,7 @@ fn a_healthy_upstream_costs_one_attempt_and_nothing_else() {
         attempts: Vec::new(),
         sent: Vec::new(),
     };
-    let mut failover = Failover::new(TAG.route(Own), None, &world, now);
+    let mut failover = Failover::new(TAG.route(Own), None, now);
     let actions = failover.handle(Event::Started, &world, now);
     assert!(matches!(actions[..], [Action::Send(Own), Action::Wait(_)]));
 }
@@ -418,33 +413,36 @@ fn retries_happen_only_for_the_sake_of_a_stale_response() {
         ("no grant", Case { own: FAILING, policy: Seen, ..PRIVATE },
             LastFailure, 0, &[LookingUpStale, AwaitingLastAttempts]),
         ("failing", Case { own: FAILING, ..BLOB },
-            ServedStale(Down, Seen), 4000, served),
+            ServedStale(Outage), 4000, served),
         ("failing at a tag", Case { own: FAILING, ..TAG },
-            ServedStale(Down, Seen), 4000, served),
-        ("limiting", Case { own: LIMITING, ..BLOB },
-            ServedStale(Limiting, Seen), 4000, served),
+            ServedStale(Outage), 4000, served),
         ("hanging", Case { own: HANGING, ..BLOB },
-            ServedStale(Down, Seen), 20_000, served),
-        ("a long pause", Case { own: Script(&[RateLimits], RateLimits), ..BLOB },
-            ServedStale(Limiting, Seen), 0, &[ServingStale]),
+            ServedStale(Outage), 20_000, served),
     ]);
 }
 
 #[test]
 #[rustfmt::skip] // One case per paragraph.
-fn a_429_is_retried_only_if_the_stale_response_may_be_out_of_date() {
-    let own = Script(&[Throttles], Responds(0));
+fn an_upstream_that_responds_to_probes_has_no_outage() {
+    let own = Script(&[Throttles, Responds(0)], Responds(0));
+    let retried = &[LookingUpStale, Retrying, ServingStale];
     check(&[
-        ("a blob", Case { own, ..BLOB },
-            ServedStale(Limiting, Seen), 0, &[ServingStale]),
-        ("nothing cached", Case { own, ..UNCACHED },
+        ("a 429 for a blob", Case { own, ..BLOB },
+            ServedStale(LimitedOrSlow), 0, &[ServingStale]),
+        ("a 429 for a tag", Case { own, ..TAG },
+            ServedStale(LimitedOrSlow), 0, &[ServingStale]),
+        ("a 429, nothing cached", Case { own, ..UNCACHED },
             LastFailure, 0, &[ServingStale, AwaitingLastAttempts]),
-        ("a new tag", Case { own, stale: Stale::Nothing, ..TAG },
-            LastFailure, 0, &[LookingUpStale, AwaitingLastAttempts]),
-        ("a challenge", Case { own, stale: Stale::Token, ..TAG },
-            ServedStale(Limiting, Seen), 0, &[LookingUpStale, LookingUpStaleKind, ServingStale]),
-        ("a cached tag", Case { own, ..TAG },
-            ServedStale(Limiting, Seen), 4000, &[LookingUpStale, Retrying, ServingStale]),
+        ("a 429 after an outage", Case { own: Script(&[RateLimits], Fails), was_down: true, ..TAG },
+            ServedStale(LimitedOrSlow), 0, &[ServingStale]),
+        ("a 429 behind a dead cache", Case { own, via: Some(UNREACHABLE), ..TAG },
+            ServedStale(LimitedOrSlow), 4000, retried),
+        ("a slow tag", Case { own: Script(&[Hangs], Responds(0)), ..TAG },
+            ServedStale(LimitedOrSlow), 20_000, retried),
+        ("a failing blob", Case { own: LIMITING, ..BLOB },
+            ServedStale(ServerError), 1000, retried),
+        ("a failing tag", Case { own: LIMITING, ..TAG },
+            ServedStale(ServerError), 4000, retried),
     ]);
 }
 
@@ -453,20 +451,20 @@ fn a_429_is_retried_only_if_the_stale_response_may_be_out_of_date() {
 fn allow_applies_only_to_an_outage_that_no_client_can_cause() {
     check(&[
         ("only this client fails", Case { own: LIMITING, ..PRIVATE },
-            LastFailure, 4000, &[LookingUpStale, Retrying, ServingStale, AwaitingLastAttempts]),
+            LastFailure, 1000, &[LookingUpStale, Retrying, ServingStale, AwaitingLastAttempts]),
         ("a rate limit", Case { own: Script(&[RateLimits], RateLimits), ..PRIVATE },
             LastFailure, 0, &[ServingStale, AwaitingLastAttempts]),
         ("only this node fails", Case { own: FAILING, is_up_for_members: true, ..PRIVATE },
             LastFailure, 6000,
             &[LookingUpStale, Retrying, LookingUpGranted, AskingMembers, ServingStale, AwaitingLastAttempts]),
         ("all members fail", Case { own: FAILING, ..PRIVATE },
-            ServedStale(Down, Allow), 6000,
+            ServedStale(Outage), 6000,
             &[LookingUpStale, Retrying, LookingUpGranted, AskingMembers, ServingStale]),
         ("a grant needs no members", Case { own: FAILING, policy: Allow, ..BLOB },
-            ServedStale(Limiting, Seen), 4000,
+            ServedStale(LocalOutage), 4000,
             &[LookingUpStale, Retrying, LookingUpGranted, ServingStale]),
         ("no limiter refuses connections", Case { own: UNREACHABLE, ..PRIVATE },
-            ServedStale(Down, Allow), 4000, &[LookingUpStale, Retrying, ServingStale]),
+            ServedStale(Outage), 4000, &[LookingUpStale, Retrying, ServingStale]),
     ]);
 }
 
@@ -476,24 +474,13 @@ fn the_node_identity_applies_only_to_an_outage_that_no_client_can_cause() {
     let node = Case { has_node_identity: true, stale: Stale::GrantedToNode, ..BLOB };
     check(&[
         ("only this client fails", Case { own: LIMITING, ..node },
-            LastFailure, 4000, &[LookingUpStale, Retrying, ServingStale, AwaitingLastAttempts]),
+            LastFailure, 1000, &[LookingUpStale, Retrying, ServingStale, AwaitingLastAttempts]),
         ("only this node fails", Case { own: FAILING, is_up_for_members: true, ..node },
             LastFailure, 6000,
             &[LookingUpStale, Retrying, LookingUpGranted, AskingMembers, ServingStale, AwaitingLastAttempts]),
         ("all members fail", Case { own: FAILING, ..node },
-            ServedStale(Down, Seen), 6000,
+            ServedStale(Outage), 6000,
             &[LookingUpStale, Retrying, LookingUpGranted, AskingMembers, ServingStale]),
-    ]);
-}
-
-#[test]
-#[rustfmt::skip] // One case per paragraph.
-fn a_client_that_was_limited_before_does_not_wait_for_retries() {
-    check(&[
-        ("still limited", Case { own: LIMITING, was_limited: true, ..BLOB },
-            ServedStale(Limiting, Seen), 0, &[LookingUpStale, Retrying, ServingStale]),
-        ("no longer limited", Case { was_limited: true, ..BLOB },
-            Authoritative(Own), 0, &[]),
     ]);
 }
 
@@ -501,22 +488,18 @@ fn a_client_that_was_limited_before_does_not_wait_for_retries() {
 #[rustfmt::skip] // One case per paragraph.
 fn a_tag_is_revalidated_if_its_verdict_rests_on_little() {
     check(&[
-        ("one 429", Case { own: Script(&[RateLimits, Responds(0)], Responds(0)), ..TAG },
-            Authoritative(Own), 0, &[LookingUpStaleKind, Revalidating]),
-        ("two 429s", Case { own: Script(&[RateLimits], RateLimits), ..TAG },
-            ServedStale(Limiting, Seen), 0, &[LookingUpStaleKind, Revalidating, ServingStale]),
         ("one failure as an outage ends",
             Case { own: Script(&[Fails, Responds(0)], Fails), was_down: true, ..TAG },
             Authoritative(Own), 0, &[Retrying, LookingUpStaleKind, Revalidating]),
         ("two failures in an outage", Case { own: FAILING, was_down: true, ..TAG },
-            ServedStale(Down, Seen), 0, &[Retrying, LookingUpStaleKind, Revalidating, ServingStale]),
+            ServedStale(Outage), 0, &[Retrying, LookingUpStaleKind, Revalidating, ServingStale]),
         ("a blob has no age", Case { own: FAILING, was_down: true, ..BLOB },
-            ServedStale(Down, Seen), 0, &[Retrying, ServingStale]),
+            ServedStale(Outage), 0, &[Retrying, ServingStale]),
         ("a token has no age",
-            Case { own: Script(&[RateLimits], Hangs), stale: Stale::Token, ..TAG },
-            ServedStale(Limiting, Seen), 0, &[LookingUpStaleKind, ServingStale]),
+            Case { own: FAILING, was_down: true, stale: Stale::Token, ..TAG },
+            ServedStale(Outage), 0, &[Retrying, LookingUpStaleKind, ServingStale]),
         ("silence", Case { own: HANGING, ..TAG },
-            ServedStale(Down, Seen), 20_000,
+            ServedStale(Outage), 20_000,
             &[LookingUpStale, Retrying, LookingUpStaleKind, ServingStale]),
     ]);
 }
@@ -535,7 +518,7 @@ fn a_second_route_starts_when_the_first_fails() {
         ("a fetching cache", Case { via: Some(Script(&[Responds(9000)], Responds(0))), ..BLOB },
             Authoritative(Via), 9000, &[LookingUpStale, Retrying]),
         ("both fail", Case { own: FAILING, via: Some(FAILING), ..BLOB },
-            ServedStale(Down, Seen), 4000, &[LookingUpStale, Retrying, ServingStale]),
+            ServedStale(Outage), 4000, &[LookingUpStale, Retrying, ServingStale]),
         ("a last resort after a 503", Case { own: FAILING, ..last_resort },
             LastFailure, 0, &[LookingUpStale, AwaitingLastAttempts]),
         ("a last resort without a connection", Case { own: UNREACHABLE, ..last_resort },
@@ -551,10 +534,13 @@ fn a_mirror_s_client_is_sent_to_a_fallback_that_works() {
         ("a tag", Case { own: FAILING, fallback: Some(Responds(0)), ..TAG },
             LastFailure, 0, &[LookingUpStale, Retrying, AwaitingLastAttempts]),
         ("a tag, and both fail", Case { own: FAILING, fallback: Some(Fails), ..TAG },
-            ServedStale(Down, Seen), 4000, &[LookingUpStale, Retrying, ServingStale]),
+            ServedStale(Outage), 4000, &[LookingUpStale, Retrying, ServingStale]),
         ("a blob cannot be outdated", Case { own: FAILING, fallback: Some(Responds(0)), ..BLOB },
-            ServedStale(Down, Seen), 4000, &[LookingUpStale, Retrying, ServingStale]),
+            ServedStale(Outage), 4000, &[LookingUpStale, Retrying, ServingStale]),
         ("a hanging cache", Case { own: HANGING, fallback: Some(Responds(0)), ..UNCACHED },
+            Abandoned, 20_000, &[LookingUpStale, AwaitingLastAttempts]),
+        ("a hanging registry, before the last resort",
+            Case { own: HANGING, is_mirrored: true, asks_again: true, ..UNCACHED },
             Abandoned, 20_000, &[LookingUpStale, AwaitingLastAttempts]),
         ("no connection", Case { own: no_connection, is_mirrored: true, ..UNCACHED },
             Abandoned, 6000, &[LookingUpStale, AwaitingLastAttempts]),

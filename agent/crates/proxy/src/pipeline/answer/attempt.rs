@@ -43,14 +43,9 @@ pub(super) fn send(adapters: Arc<Adapters>, request: Arc<ClientRequest>) -> Pend
 
 /// Awaits an attempt whose client has got a stale response, and records what the upstream says.
 /// Some upstreams delay only their refusals, and a late refusal must still revoke the client's
-/// grant. Any authoritative response also shows that the upstream no longer rate-limits this
-/// client.
+/// grant.
 pub(super) async fn finish_in_background(adapters: Arc<Adapters>, attempt: PendingAttempt) {
     let Attempt { request, result } = attempt.await;
-    let is_authoritative = !result.as_ref().is_err_and(Failure::may_be_outage);
-    if is_authoritative && let Some(route) = adapters.for_request(&request).route_info() {
-        adapters.services.monitor.forget_rate_limits(&route);
-    }
     match result {
         // `learn` updates the grants and the facts, which revokes the grant after a refusal.
         Err(mut failure) => adapters.for_request(&request).learn(&mut failure).await,

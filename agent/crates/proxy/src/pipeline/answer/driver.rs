@@ -7,7 +7,6 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 use darter_common::clock;
 use darter_common::registry::Resource;
@@ -66,7 +65,7 @@ impl FailoverDriver<'_> {
             .as_ref()
             .and_then(|via| self.route_config(via));
         let monitor = &self.adapters.services.monitor;
-        let mut failover = Failover::new(direct_route, via_route, monitor, clock::now());
+        let mut failover = Failover::new(direct_route, via_route, clock::now());
         let mut attempts = FuturesUnordered::new();
         let mut pending_stale_action = None;
         let mut direct_route_failure = None;
@@ -104,12 +103,7 @@ impl FailoverDriver<'_> {
                 biased;
                 Some(Attempt { request, result }) = attempts.next() => match result {
                     Err(failure) if failure.may_be_outage() => {
-                        // The code that finds and serves a stale response reads the flags
-                        // `has_seen_outage_error` and `is_rate_limited`.
-                        request.notes.has_seen_outage_error.store(true, Ordering::Relaxed);
                         let summary = summarize_for_failover(&failure);
-                        let is_rate_limited = &request.notes.is_rate_limited;
-                        is_rate_limited.store(summary.is_rate_limited, Ordering::Relaxed);
                         if Arc::ptr_eq(&request, self.direct_route_request) {
                             direct_route_failure = Some(failure);
                             Event::AttemptFailed(RouteId::Own, summary)
@@ -127,10 +121,6 @@ impl FailoverDriver<'_> {
                         StaleResult::LookedUp(kind) => Event::LookedUp(kind),
                         StaleResult::Served(None) => Event::StaleUnavailable,
                         StaleResult::Served(Some((request, outcome))) => {
-                            // Recorded rate limits let the client's next requests skip retries.
-                            for (route, limit) in failover.rate_limited_routes(clock::now()) {
-                                monitor.record_rate_limit(route, limit);
-                            }
                             return FailoverResult::Stale { request, outcome, unfinished: attempts };
                         }
                     }
@@ -149,6 +139,7 @@ impl FailoverDriver<'_> {
             // The API root is a registry's `/v2/`.
             is_for_api_root: request.registry_resource() == Some(&Resource::Root),
             uses_agent_as_mirror: request.uses_agent_as_mirror(),
+            asks_again_as_last_resort: request.asks_again_as_last_resort(),
             client_credentials_were_removed: request.client_credentials_were_removed(),
             // A last-resort route leads to a pull-through cache, and is tried only if the registry
             // is unreachable.

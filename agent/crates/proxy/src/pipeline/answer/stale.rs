@@ -8,9 +8,10 @@ use darter_config::WhenRegistryDown;
 use darter_exchange::reports::{HOT_RESTART_MAX, MemberQueries};
 use tokio::time::{Instant, sleep};
 
+use crate::authorize::StaleTerms;
 use crate::client_request::ClientRequest;
-use crate::outage::StaleResponse;
 use crate::outage::failover::{Candidate, StaleKind};
+use crate::outage::{Cause, StaleResponse};
 use crate::outcome::Outcome;
 use crate::pipeline::adapters::Adapters;
 use crate::respond;
@@ -18,14 +19,13 @@ use crate::respond;
 /// The delay between two tries to serve a stale response while a member is in a hot restart.
 const HOT_RESTART_RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// A candidate, paired with the client's request as it is sent on the candidate's route. A
-/// *candidate* is a route whose facts may yield a stale response. Its `policy` is the route's
-/// setting `when_registry_down`, except that `allow` is reduced to `seen` unless the route's
-/// `verdict` is `Down`.
+/// A candidate, paired with the client's request as it is sent on the candidate's route.
 pub(super) type CandidateRequest = (Candidate, Arc<ClientRequest>);
 
 pub(super) struct StaleResponder<'a> {
     pub(super) adapters: &'a Adapters,
+    /// The request to the server that the client has asked for.
+    pub(super) direct_request: &'a ClientRequest,
     /// Tells whether any member is in a hot restart.
     pub(super) member_queries: &'a OnceLock<Arc<MemberQueries>>,
     /// The images, models and hosts whose stale responses have been logged within the last
@@ -42,9 +42,13 @@ impl StaleResponder<'_> {
     ) -> Option<StaleKind> {
         for (candidate, request) in candidates {
             let adapter = self.adapters.for_request(request);
-            if let Some(stale) = adapter
-                .stale_response(candidate.policy, candidate.verdict)
-                .await
+            // Only `serve` spends requests on the question of whether a server error is an outage.
+            let cause = match candidate.cause {
+                Cause::ServerError => Cause::Outage,
+                cause => cause,
+            };
+            if let Some(terms) = terms(cause, request)
+                && let Some(stale) = adapter.stale_response(terms).await
             {
                 // `confirmed_at` is when the upstream last confirmed the content. A challenge or a
                 // token has no such time.
@@ -63,25 +67,24 @@ impl StaleResponder<'_> {
         &self,
         candidates: &[CandidateRequest],
     ) -> Option<(Arc<ClientRequest>, Box<Outcome>)> {
+        let allowed = self.allowed(candidates).await;
         let deadline = Instant::now() + HOT_RESTART_MAX;
         loop {
-            for (candidate, request) in candidates {
-                if let Some(outcome) = self.serve_candidate(*candidate, request).await {
+            for &(cause, terms, request) in &allowed {
+                if let Some(outcome) = self.serve_candidate(cause, terms, request).await {
                     return Some((request.clone(), Box::new(outcome)));
                 }
             }
-            // The only member that has the facts or the bytes may be in a hot restart. The
-            // request waits for that member, unless every candidate has a reason not to: the last
-            // failure on its route was a 429, or `when_registry_down: deny` applies to it.
-            let does_not_wait = |(candidate, request): &CandidateRequest| {
-                candidate.policy == WhenRegistryDown::Deny || request.is_rate_limited()
+            // The only member that has the facts or the bytes may be in a hot restart.
+            let does_not_wait = |(_, terms, _): &(Cause, StaleTerms, _)| {
+                terms.policy == WhenRegistryDown::Deny || terms.is_public_only
             };
             let is_any_member_restarting = || {
                 self.member_queries
                     .get()
                     .is_some_and(|member_queries| member_queries.is_successor_awaited())
             };
-            if candidates.iter().all(does_not_wait)
+            if allowed.iter().all(does_not_wait)
                 || !is_any_member_restarting()
                 || Instant::now() >= deadline
             {
@@ -91,18 +94,42 @@ impl StaleResponder<'_> {
         }
     }
 
+    /// Returns the candidates that may get a stale response, with the cause and the terms.
+    async fn allowed<'a>(
+        &self,
+        candidates: &'a [CandidateRequest],
+    ) -> Vec<(Cause, StaleTerms, &'a Arc<ClientRequest>)> {
+        let has_server_error =
+            |(candidate, _): &CandidateRequest| candidate.cause == Cause::ServerError;
+        let mut storage_outage = None;
+        if candidates.iter().any(has_server_error)
+            && self.first_stale_kind(candidates).await.is_some()
+            && let Some(check) = self
+                .adapters
+                .for_request(self.direct_request)
+                .storage_check()
+                .await
+        {
+            storage_outage = check.run(&self.adapters.services.forwarder).await;
+        }
+        let with_terms = |(candidate, request): &'a CandidateRequest| {
+            let cause = storage_outage.unwrap_or(candidate.cause);
+            Some((cause, terms(cause, request)?, request))
+        };
+        candidates.iter().filter_map(with_terms).collect()
+    }
+
     async fn serve_candidate(
         &self,
-        candidate: Candidate,
+        cause: Cause,
+        terms: StaleTerms,
         request: &ClientRequest,
     ) -> Option<Outcome> {
         let adapter = self.adapters.for_request(request);
         let StaleResponse {
             confirmed_at,
             serve: open_response,
-        } = adapter
-            .stale_response(candidate.policy, candidate.verdict)
-            .await?;
+        } = adapter.stale_response(terms).await?;
         let mut outcome = open_response.await?;
 
         let services = &self.adapters.services;
@@ -126,12 +153,41 @@ impl StaleResponder<'_> {
         };
         respond::record_stale_response(
             &item,
-            candidate.verdict,
+            cause,
             confirmed_at,
             should_log,
             &mut outcome,
             &services.metrics,
         );
         Some(outcome)
+    }
+}
+
+/// Returns the terms on which a request may get a stale response, or `None` if it must fail as it
+/// would without the agent.
+fn terms(cause: Cause, request: &ClientRequest) -> Option<StaleTerms> {
+    // What a client can provoke must not widen its access.
+    let own_grants = StaleTerms {
+        policy: match request.outage_policy {
+            WhenRegistryDown::Allow => WhenRegistryDown::Seen,
+            policy => policy,
+        },
+        has_node_identity: false,
+        is_public_only: false,
+    };
+    match cause {
+        Cause::Outage => Some(StaleTerms {
+            policy: request.outage_policy,
+            has_node_identity: request.node_identity.is_some(),
+            ..own_grants
+        }),
+        Cause::LocalOutage => Some(own_grants),
+        // A working registry may fail revoked credentials in this way, so none count.
+        Cause::ServerError | Cause::LimitedOrSlow => {
+            request.is_last_resort().then_some(StaleTerms {
+                is_public_only: true,
+                ..own_grants
+            })
+        }
     }
 }
