@@ -33,7 +33,8 @@ async fn next_layers_are_prefetched() {
         stage.sum("darter_layers_ahead_total").await >= LAYERS.len() as u64 - LAYERS_AT_ONCE as u64
     );
     let sent = stage.sent_once().await;
-    assert_eq!(sent.blob_access_checks(), 0);
+    let blob_count = stage.image.blobs().count() as u64;
+    assert_eq!(sent.blob_access_checks(), 2 * blob_count);
     assert_eq!(stage.sum("darter_unread_bytes_total").await, 0);
 }
 

@@ -42,8 +42,9 @@ async fn each_piece_leaves_the_registry_once() {
         }
     }
     assert!(again.len() <= AGAIN_MAX, "sent twice: {again:?}");
-    // The manifest authorizes its blobs, so they need no HEAD requests.
-    assert_eq!(cold.blob_access_checks(), 0);
+    // The registry authorizes each client's request for a blob.
+    let request_count = 5 * stage.image.blobs().count() as u64;
+    assert_eq!(cold.blob_access_checks(), request_count);
     let from_peers = stage.sum("darter_peer_received_bytes_total").await;
     // Near the end, a piece may be requested from two peers and arrive from both.
     assert!(
@@ -55,10 +56,10 @@ async fn each_piece_leaves_the_registry_once() {
     // Warm: every agent has the image.
     stage.pull_all().await;
     let warm = stage.settled().await;
-    assert_eq!(warm.blobs, cold.blobs, "a warm pull asks for no blob");
+    assert_eq!(warm.blob_bytes(), cold.blob_bytes());
+    assert_eq!(warm.blob_access_checks(), 2 * request_count);
 }
 
-/// If the home knows the blob, a newcomer does not even request its length from the registry.
 #[tokio::test(start_paused = true)]
 async fn a_latecomer_needs_no_registry() {
     late(false).await;
@@ -105,9 +106,9 @@ async fn late(is_home: bool) {
     }
     stage.pull([late]).await;
     assert_eq!(
-        stage.registry.stats().blobs,
-        before.blobs,
-        "a latecomer asks the registry for no blob"
+        stage.registry.stats().blob_bytes(),
+        before.blob_bytes(),
+        "a latecomer fetches nothing from the registry"
     );
     assert!(
         metric(stage.agent(late), "darter_peer_received_bytes_total").await

@@ -189,7 +189,7 @@ async fn a_small_pull_with_a_token_takes_one_connection_and_two_probes() {
     }
     let seen = registry.seen();
     let connections = BTreeSet::from_iter(seen.iter().map(|it| it.connection));
-    assert_eq!((seen.len(), connections.len()), (4, 1), "{seen:?}");
+    assert_eq!((seen.len(), connections.len()), (5, 1), "{seen:?}");
     assert_eq!(
         Vec::from_iter(challenged.try_iter()),
         [seen[0].connection; 1 + 2]

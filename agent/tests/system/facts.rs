@@ -34,7 +34,7 @@ async fn store(member: &TestMember, agent: Peer, tag: &str, sent_at: WallTime) -
         1_usize,
     );
     stream.send_last(&request).await.unwrap();
-    let ((_, mut known), _): (TimedFacts, bool) = stream.receive().await.unwrap().unwrap();
+    let (_, mut known): TimedFacts = stream.receive().await.unwrap().unwrap();
     known.pop().map(|(_, fact)| fact)
 }
 
@@ -56,7 +56,7 @@ async fn a_late_fact_keeps_its_age_whatever_the_senders_clock() {
                 let _: Option<((u8, u8), Scope, TimedFacts, usize)> =
                     incoming.stream.receive().await?;
                 let none: TimedFacts = (clock(), Vec::new());
-                incoming.stream.send_last(&(none, true)).await?;
+                incoming.stream.send_last(&none).await?;
             }
             Ok(())
         });

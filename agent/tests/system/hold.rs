@@ -343,7 +343,7 @@ async fn a_tag_is_followed_without_a_pull_of_the_quota() {
     let answer = move |seen: &SeenRequest| {
         let at = current.load(Ordering::Relaxed);
         let kind = ("content-type", "application/vnd.oci.image.manifest.v1+json");
-        let quota = ("ratelimit-limit", "100;w=21600");
+        let quota = ("docker-ratelimit-source", "192.0.2.1");
         match seen.path.contains("/manifests/") {
             true if at == 2 && seen.method == "HEAD" => serve(
                 seen,

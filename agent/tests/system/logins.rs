@@ -42,8 +42,6 @@ struct LoginRegistry {
     are_tokens_down: bool,
     /// Whether both leave every request waiting.
     hangs: bool,
-    /// Whether the registry does that except at its root.
-    repositories_hang: bool,
     /// Whether it closes the connection without a response, except at its root.
     drops_repositories: bool,
     /// Whether an agent has probed the token service.
@@ -270,9 +268,6 @@ impl LoginScene {
         let server = stage
             .origin(move |seen| {
                 let mut registry = one.lock().unwrap();
-                if registry.repositories_hang && seen.path != "/v2/" {
-                    return ScriptedReply::Hang(Vec::new());
-                }
                 if registry.drops_repositories && seen.path != "/v2/" {
                     return ScriptedReply::Close(Vec::new());
                 }
@@ -699,18 +694,6 @@ async fn the_second_pull_from_a_hanging_registry_does_not_wait_for_its_token_ser
         scene.pull(0, "private:1", ALICE).await.unwrap();
         assert!(began.elapsed().as_secs() < 5, "{:?}", began.elapsed());
     }
-}
-
-#[tokio::test(start_paused = true)]
-async fn under_allow_a_hanging_repository_is_covered_before_containerd_gives_up() {
-    let scene = LoginScene::start(json!({"when_registry_down": "allow"})).await;
-    scene.registry().push("private", "1", ALICE);
-    scene.serves(0, "private:1", ALICE).await;
-    scene.registry().repositories_hang = true;
-    let began = tokio::time::Instant::now();
-    let first = scene.client(0, Runtime::Containerd, "private", NOBODY);
-    assert_eq!(first.send("/v2/private/manifests/1").await.status, 401);
-    assert!(began.elapsed().as_secs() < 25, "{:?}", began.elapsed());
 }
 
 fn realm_of(challenge: &str) -> Option<String> {

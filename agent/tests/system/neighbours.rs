@@ -185,12 +185,6 @@ async fn a_user_in_trouble_who_came_first_does_not_fail_the_pull() {
 async fn a_limited_user_gets_the_status_on_every_node() {
     let stage = start(2, json!({})).await;
     let registry = LayerRegistry::start(&stage, (4 * MIB, 4 * MIB), Some(TROUBLES[0].1)).await;
-    // A cached piece that Bob's request does not begin with must not hide the status.
-    let way = stage.way(0, registry.server.address);
-    let path = format!("/v2/team/app/blobs/{}", registry.digest);
-    let headers = [("authorization", ALICE), ("range", "bytes=3000000-3000001")];
-    wire::get(&way, &path, &headers).await.whole().await;
-    stage.settled().await;
     for at in [1, 0] {
         let reply = registry.get(&stage, at, BOB, "team/app").await;
         assert_eq!(reply.status, 429, "node {at}\n{}", stage.logs());

@@ -316,15 +316,10 @@ async fn past_a_dead_cache(policy: &str) {
     };
     assert_eq!(status().await, 200);
     cache_trouble.store(502, Ordering::Relaxed);
-    for (at_registry, expected) in [(0, 502), (429, 200), (0, 502), (500, 200)] {
+    for (at_registry, expected) in [(0, 502), (429, 502), (500, 200)] {
         trouble.store(at_registry, Ordering::Relaxed);
         tokio::time::sleep(wait::PATIENCE).await;
         assert_eq!(status().await, expected, "{at_registry}");
-        if at_registry == 429 {
-            let stranger =
-                wire::get(&stage.mirror(0), &path, &[("authorization", "Basic b")]).await;
-            assert_eq!(stranger.status, 502, "{policy}");
-        }
     }
     trouble.store(0, Ordering::Relaxed);
     cache_trouble.store(HANGS, Ordering::Relaxed);
@@ -358,10 +353,10 @@ async fn a_client_that_may_use_only_the_cache_is_served_without_the_registry() {
             darter_common::cache_control::NO_FALLBACK_DIRECTIVE,
         ),
     ];
-    for (at, trouble) in [(0, 0), (1, 503), (1, 429), (1, HANGS)] {
+    for (at, trouble, status) in [(0, 0, 200), (1, 503, 200), (1, 429, 429), (1, HANGS, 200)] {
         cache_trouble.store(trouble, Ordering::Relaxed);
         let reply = wire::get(&stage.mirror(at), &path, &headers).await;
-        assert_eq!(reply.status, 200, "{trouble}");
+        assert_eq!(reply.status, status, "{trouble}");
     }
     assert_eq!(registry.connections(), 0);
 }

@@ -20,7 +20,7 @@ const AGENTS: usize = 4;
 const ALICE: &str = "Basic alice";
 const BOB: &str = "Basic bob";
 
-const QUOTA: (&str, &str) = ("ratelimit-limit", "100;w=21600");
+const QUOTA: (&str, &str) = ("docker-ratelimit-source", "192.0.2.1");
 const MESSAGE: &[u8] = b"the registry's own words";
 
 /// Longer than the cluster takes to replicate a fact, and shorter than `manifest_ttl`.
@@ -138,10 +138,10 @@ impl StreamingReply {
 
 #[tokio::test(start_paused = true)]
 async fn only_a_registry_with_a_quota_is_spared_the_gets_of_a_manifest() {
-    for (settings, is_metered, gets) in [
-        (json!({}), false, AGENTS),
-        (json!({}), true, 1),
-        (json!({"manifest_ttl": "30s"}), false, 1),
+    for (settings, is_metered, expected) in [
+        (json!({}), false, [AGENTS, 0]),
+        (json!({}), true, [1, AGENTS]),
+        (json!({"manifest_ttl": "30s"}), false, [1, 0]),
     ] {
         let scene = Scene::start(settings.clone(), is_metered).await;
         let image = scene.push("app", "1");
@@ -150,7 +150,7 @@ async fn only_a_registry_with_a_quota_is_spared_the_gets_of_a_manifest() {
         }
         sleep(MOMENT).await;
         let counts = ["GET", "HEAD"].map(|method| scene.count(method, &image.by_digest));
-        assert_eq!(counts, [gets, 0], "{settings} {is_metered}");
+        assert_eq!(counts, expected, "{settings} {is_metered}");
     }
 }
 
@@ -316,15 +316,15 @@ async fn a_429_arrives_at_once_with_the_registrys_words() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_used_up_quota_does_not_keep_the_clusters_image_from_a_granted_client() {
-    for (policy, headers) in [("seen", &[][..]), ("deny", &[QUOTA])] {
+async fn docker_hub_s_used_up_quota_does_not_keep_the_clusters_image_from_a_granted_client() {
+    for policy in ["seen", "deny"] {
         let scene = Scene::start(json!({"when_registry_down": policy}), false).await;
         let image = scene.push("app", "1");
         assert_eq!(scene.pull(0, &image, ALICE).await, 200);
         sleep(MOMENT).await;
         scene.set(move |seen| {
             let is_counted = seen.method == "GET" && seen.path.contains("/manifests/");
-            is_counted.then(|| reply(429, headers, MESSAGE))
+            is_counted.then(|| reply(429, &[QUOTA], MESSAGE))
         });
         let began = Instant::now();
         assert_eq!(scene.pull(1, &image, BOB).await, 200, "{policy}");
@@ -346,7 +346,7 @@ async fn a_herd_waits_out_a_short_limit_of_the_blob_store() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_token_services_429_arrives_at_once_unless_the_cluster_has_an_image() {
+async fn a_token_services_429_arrives_at_once() {
     let scene = Scene::start(json!({}), false).await;
     let image = scene.push("app", "1");
     let challenge = format!("Bearer realm=\"{}\"", scene.server.url("/token"));
@@ -372,15 +372,10 @@ async fn a_token_services_429_arrives_at_once_unless_the_cluster_has_an_image() 
 
     with_token_status(429);
     let began = Instant::now();
-    let substitute = wire::token(&way, &token_path("app"), &password).await;
-    for (path, user) in [
-        (token_path("other"), &password),
-        ("/v2/app/manifests/2".to_owned(), &substitute),
-    ] {
-        let limited = scene.send(0, Method::GET, &path, user).await;
+    for path in ["app", "other"].map(token_path) {
+        let limited = scene.send(0, Method::GET, &path, &password).await;
         assert_eq!(limited.status, 429, "{path}");
         assert_eq!(limited.whole_or_error().await, MESSAGE, "{path}");
     }
     assert!(began.elapsed() < MOMENT, "{:?}", began.elapsed());
-    assert_eq!(scene.pull(0, &image, &substitute).await, 200);
 }

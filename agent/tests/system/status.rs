@@ -337,7 +337,7 @@ async fn commands_send_the_token_and_other_clients_are_refused() {
 
 /// A client can put any character into a URL.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn untrusted_names_are_escaped() {
+async fn control_characters_of_a_url_are_never_shown() {
     let overrides =
         json!({"registries": {"{host}": {"insecure_http": true}}, "rules": [{"regex": "/files/"}]});
     let stage = Stage::start(StagePlan {
@@ -359,27 +359,28 @@ async fn untrusted_names_are_escaped() {
             .len(),
         100_000
     );
+    let host = source.address.to_string();
     let hidden = |c: char| c != '\n' && c.is_control() || c == '\u{202e}';
     wait::until("the pull is told of", async || {
         let status = said(&stage, 0, &["status"]).await;
         assert!(!status.contains(hidden), "{status:?}");
-        status.contains("\u{fffd}2J\u{fffd}txt.exe")
+        status.contains(&host)
     })
     .await;
     for words in [
-        &["why", "files"][..],
-        &["why", "txt.exe", "--json"],
+        &["why", &host][..],
+        &["why", &host, "--json"],
         &["tasks"],
     ] {
         let text = said(&stage, 0, words).await;
         assert!(!text.contains(hidden), "{text:?}");
     }
     let log = log(stage.agent(0));
-    assert!(log.contains("txt.exe") && !log.contains(hidden), "{log:?}");
+    assert!(log.contains(&host) && !log.contains(hidden), "{log:?}");
     let mut events = wire::get(&stage.admin_port(0), "/api/v1/events", &[]).await;
     let first = String::from_utf8(events.next().await.unwrap().unwrap().to_vec()).unwrap();
     assert!(
-        first.contains("txt.exe") && !first.contains(hidden),
+        first.contains(&host) && !first.contains(hidden),
         "{first:?}"
     );
 }

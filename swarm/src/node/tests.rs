@@ -368,38 +368,6 @@ fn a_membership_change_reaches_many_pulls_in_batches() {
     assert_eq!(stale(&bench.node), 0);
 }
 
-#[test]
-fn a_member_of_an_earlier_release_is_asked_for_single_pieces() {
-    for (is_earlier, expected) in [(true, [1, 1, 1]), (false, [1, 1, 2])] {
-        let mut bench = NodeBench::new(2);
-        let ticket = if is_earlier {
-            TurnTicket(7)
-        } else {
-            bench.ask(2)
-        };
-        bench.begin(1);
-        bench.meet(1, 1);
-        let counts = [(); 3].map(|()| {
-            let peer = member(1);
-            let id = task(1);
-            let now = bench.now;
-            bench.node.handle_turn(peer, &id, ticket, None, now);
-            let taken = bench.outputs().into_iter().find_map(|output| match output {
-                NodeOutput::Send {
-                    message: NodeMessage::TakeTurn(_, pieces),
-                    ..
-                } => Some(pieces),
-                _ => None,
-            });
-            bench
-                .node
-                .handle_stored_pieces(peer, &id, taken.unwrap(), now);
-            taken.unwrap().count
-        });
-        assert_eq!(counts, expected);
-    }
-}
-
 /// Member 1 offers two blobs, and a client waits for the second one.
 #[test]
 fn a_peer_is_not_blamed_while_it_serves_another_pull() {

@@ -16,6 +16,7 @@
 //! |---|---|---|
 //! | to anonymous clients | what was confirmed by the time of the last such grant | for ever |
 //! | to credentials, for an image | that image | `login_ttl`, or for ever |
+//! | to credentials that have read no blob, for a manifest | that manifest | `login_ttl`, or a day |
 //! | to a token of unknown credentials, for an image | that image | until the token expires |
 //! | to the node identity, for the repository | all its content | `login_ttl`, or a day |
 //! | to credentials, for a model | what was confirmed by the time of the grant | `login_ttl`, or a day |
@@ -235,7 +236,11 @@ impl AccessRequest {
 
     fn image_subjects(&self, grantee: Grantee) -> impl Iterator<Item = Subject> {
         let images = self.covering_image_manifests.iter();
-        images.map(move |image| Subject::image_access(grantee, *image))
+        let is_for_manifest = matches!(self.needs, RequiredGrant::Manifests);
+        images.flat_map(move |&image| {
+            let manifest_only = is_for_manifest.then(|| Subject::manifest_access(grantee, image));
+            std::iter::once(Subject::image_access(grantee, image)).chain(manifest_only)
+        })
     }
 }
 

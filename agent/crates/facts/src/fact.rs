@@ -192,6 +192,12 @@ impl Subject {
         Self::NarrowAccess(grantee, manifest.to_string())
     }
 
+    /// Returns the subject of a grant for one manifest, which covers none of its blobs.
+    #[must_use]
+    pub fn manifest_access(grantee: Grantee, manifest: Digest) -> Self {
+        Self::NarrowAccess(grantee, format!("{MANIFESTS_ONLY_CLASS}/{manifest}"))
+    }
+
     /// Returns the subject of a grant for [`MANIFESTS_ONLY_CLASS`].
     #[must_use]
     pub fn manifests_only_access(grantee: Grantee) -> Self {

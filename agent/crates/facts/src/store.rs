@@ -240,6 +240,19 @@ impl FactStore {
             .collect()
     }
 
+    /// Returns the images for which this node knows a grant to `grantee`, each with its time.
+    #[must_use]
+    pub fn granted_images(&self, scope: &Scope, grantee: Grantee) -> Vec<(WallTime, Digest)> {
+        let table = lock(&self.exchange.table);
+        let first = Subject::NarrowAccess(grantee, String::new());
+        let grants = table.scopes().get(scope).map(|facts| facts.range(first..));
+        let grants = grants.into_iter().flatten();
+        grants
+            .take_while(|(subject, _)| subject.grantee() == Some(grantee))
+            .filter_map(|(subject, grant)| Some((grant.confirmed_at, subject.granted_image()?)))
+            .collect()
+    }
+
     /// Returns the operator's limit on the age of grants to credentials, which is the setting
     /// `login_ttl`.
     #[must_use]

@@ -404,7 +404,6 @@ impl Authorizer {
         // Until the client has proved that it may read blobs (see `blob_grants`), its grant covers
         // only one class of the repository's content: the manifests.
         let grant_restriction = needs_blob_check.then(|| MANIFESTS_ONLY_CLASS.to_owned());
-        let image = image.filter(|_| !needs_blob_check);
         outage_grants.record_grant(
             repository,
             principal.identity,

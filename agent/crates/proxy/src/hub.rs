@@ -142,7 +142,7 @@ impl Adapter for HubRequest<'_> {
                 .get(client_request.url(), &client_request.upstream_request);
             // The inner `Err` of `head_file` is a response of the hub that describes no file.
             let mut file = match cached {
-                Some(file) if !client_request.needs_revalidation() => file,
+                Some(file) if client_request.is_get() && !client_request.needs_revalidation() => file,
                 _ => match self.head_file().await? {
                     Ok(file) => file,
                     Err(upstream_response) => {
@@ -171,6 +171,9 @@ impl Adapter for HubRequest<'_> {
             }
             if !client_request.is_get() {
                 return Ok(Reply::head(file.headers, file.length).into());
+            }
+            if !client_request.headers().contains_key(RANGE) {
+                self.grants.use_up(&client_request.upstream_request, &file);
             }
             if file.length < SWARM_FILE_BYTES_MIN || file.digest.is_none() {
                 return Ok(self.serve_and_save_file(client_request, file).await?.into());
@@ -294,8 +297,8 @@ impl Adapter for HubRequest<'_> {
             // policy `seen`, which needs a grant for this client or for anonymous clients. The
             // policy `allow` would also find what only other clients were served.
             let was_served = async {
-                let stale = self.find_stale(WhenRegistryDown::Seen).await;
-                stale.is_some_and(|stale| !matches!(stale.content, StaleContent::Absent(_)))
+                let search = self.stale_search(&hub_facts, WhenRegistryDown::Seen);
+                Box::pin(search.may_have_been_served()).await
             };
             let is_client_refused = hub_facts
                 .learn_whether_refused(status, &headers, was_served)
@@ -383,15 +386,23 @@ impl<'a> HubRequest<'a> {
 
     /// Searches the cluster's facts for a stale response that `policy` allows this client.
     async fn find_stale(&self, policy: WhenRegistryDown) -> Option<StaleHubResponse> {
-        let search = StaleSearch {
+        let search = self.stale_search(self.hub_facts.as_ref()?, policy);
+        Box::pin(search.run()).await
+    }
+
+    fn stale_search<'b>(
+        &'b self,
+        hub_facts: &'b HubFacts,
+        policy: WhenRegistryDown,
+    ) -> StaleSearch<'b> {
+        StaleSearch {
             services: self.services,
             hub: self.hub,
             client_request: self.client_request,
             listing_permits: &self.grants.listing_permits,
-            hub_facts: self.hub_facts.as_ref()?,
+            hub_facts,
             policy,
-        };
-        Box::pin(search.run()).await
+        }
     }
 
     /// Serves a file while the hub is down. Returns `None` if no node has its bytes.
@@ -416,10 +427,13 @@ impl<'a> HubRequest<'a> {
             }
             Some(FileBodyLocation::Task(_)) | None => {
                 let mut content = self.content(client_request, file.clone());
-                if let Some(FileBodyLocation::Task(task)) = body_location {
+                // A task is recorded only after its bytes have been verified.
+                let outcome = if let Some(FileBodyLocation::Task(task)) = body_location {
                     content.task = Some(task);
-                }
-                let outcome = self.open_verified(content, &file).await;
+                    open::open(self.services, &content).await
+                } else {
+                    self.open_verified(content, &file).await
+                };
                 // The swarm asks the hub only for bytes that no node has. So if the failure is the
                 // hub's, the cluster lacks the file.
                 if outcome.as_ref().is_err_and(Failure::stems_from_upstream) {

@@ -51,8 +51,10 @@ pub(crate) enum Cause {
     /// The upstream is up and has failed the request. That is an outage only if it has lost its
     /// storage.
     ServerError,
-    /// The upstream is up, and is slow or has responded with 429.
-    LimitedOrSlow,
+    /// The upstream is up and has not responded. That is an outage only if its storage hangs.
+    Slow,
+    /// The upstream has responded with 429.
+    Limited,
 }
 
 /// An adapter's description of a request on one route: which upstreams it involves, and who asks

@@ -202,7 +202,7 @@ fn a_name_is_queried_as_agents_record_it_and_without_secrets() {
     for (name, recorded) in [
         ("host:5000/t/app:1", "host:5000/t/app:1"),
         ("https://bob:s3cret@h/f", "https://h/f"),
-        ("https://h/a b#a:b@s3cret", "https://h/a%20b"),
+        ("https://h/a b.zip#a:b@s3cret", "https://h/a%20b.zip"),
         ("https://h/f?t=10:30&s3cret=a@b", "https://h/f?[redacted]"),
         ("https://h/t/s3cret/a.tgz", "https://h/...1003/a.tgz"),
         ("s3://bucket/10:30/a@b", "s3://bucket/10:30/a@b"),

@@ -26,6 +26,7 @@ struct Rollout {
     /// A registry that serves any client.
     public: ScriptedServer,
     layers: Vec<Vec<u8>>,
+    reuses_grants: bool,
 }
 
 /// The first requests of a pull.
@@ -65,6 +66,7 @@ impl Rollout {
             stage,
             guarded,
             public,
+            reuses_grants: manifest_ttl != "0s",
             layers,
         }
     }
@@ -98,7 +100,7 @@ impl Rollout {
     }
 
     /// Pulls through all agents at once, each with its entry of `authorizations`. Returns the
-    /// registry's requests for manifests, and asserts that it got no question about a blob.
+    /// number of requests for manifests. With `manifest_ttl`, no blob needs a request of its own.
     async fn pull(
         &self,
         registry: &ScriptedServer,
@@ -135,7 +137,8 @@ impl Rollout {
         let (manifests, blobs): (Vec<_>, Vec<_>) = seen
             .iter()
             .partition(|seen| seen.path.contains("/manifests/"));
-        assert!(blobs.iter().all(|seen| seen.method == "GET"));
+        let heads = blobs.iter().filter(|seen| seen.method == "HEAD").count();
+        assert!(heads == 0 || !self.reuses_grants, "{heads}");
         manifests.len()
     }
 }

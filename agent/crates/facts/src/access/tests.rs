@@ -249,9 +249,10 @@ fn a_login_gets_no_more_than_it_could_have_pulled() {
         ("pulled long ago", &[Pulled(ALICE, IMAGE, 10)], OWN_GRANT),
         ("pulled another image", &[Granted(ALICE, 99), Pulled(ALICE, OTHER_IMAGE, 99)], Err(NoGrant)),
     ]);
-    check(&reaching(Reach::KnownAtGrant), &[
+    let with_long_ttl = Some(hours(NOW));
+    check(&AccessRequest { credentials_outage_ttl: with_long_ttl, ..reaching(Reach::KnownAtGrant) }, &[
         ("after the content", &[Granted(ALICE, 90)], OWN_GRANT),
-        ("before the content", &[Granted(ALICE, 90), Deleted(91), Confirmed(95)], Err(NoGrant)),
+        ("before the content", &[Granted(ALICE, 9)], Err(NoGrant)),
     ]);
 }
 

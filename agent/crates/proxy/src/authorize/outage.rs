@@ -51,9 +51,11 @@ const WAITING_REFUSALS_MAX: usize = 16384;
 const HASH_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The number of blobs and manifests whose parent, the manifest or index that lists them, is
-/// remembered. Once a parent is forgotten, a grant for the image does not cover what the parent
-/// lists until the client requests the parent again.
+/// remembered. See [`OutageGrants::images_to_recall`] for a forgotten one.
 const PARENTS_MAX: NonZeroUsize = NonZeroUsize::new(16384).unwrap();
+
+/// The most manifests that are read to find the parent of one blob.
+const RECALLED_IMAGES_MAX: usize = 32;
 
 /// The most blobs or manifests for which one manifest or index is remembered as the parent.
 const CHILDREN_MAX: usize = 1024;
@@ -192,7 +194,8 @@ impl OutageGrants {
     ///   repository and another for that class.
     /// - With [`MANIFESTS_ONLY_CLASS`], there is only a grant for the repository's manifests.
     ///
-    /// An identity that is not anonymous also gets a grant for the `image`.
+    /// An identity that is not anonymous also gets a grant for the `image`, or with that class for
+    /// its manifest.
     pub(crate) fn record_grant(
         &self,
         repository: &Repository,
@@ -254,6 +257,11 @@ impl OutageGrants {
                     );
                 }
                 let Some(image) = image else { continue };
+                if class.as_deref() == Some(MANIFESTS_ONLY_CLASS) {
+                    let manifest_access = Subject::manifest_access(grantee, image.digest);
+                    facts.record(&scope, manifest_access, limited_image_value.clone(), at);
+                    continue;
+                }
                 let image_access = Subject::image_access(grantee, image.digest);
                 // Credentials have one name in each repository, and another for the registry as a
                 // whole. If the registry rejects them altogether, that is recorded under the
@@ -450,6 +458,28 @@ impl OutageGrants {
             self.parents
                 .insert((repository.clone(), identity, child), digest);
         }
+    }
+
+    /// Returns the client's latest images, unless the parent of `blob` is known. A lazy pull reads
+    /// blobs long after its manifest, and a restart of the agent forgets all parents.
+    pub(crate) async fn images_to_recall(
+        &self,
+        repository: &Repository,
+        identity: OutageIdentity,
+        blob: Digest,
+    ) -> Vec<Digest> {
+        let parent = self.parents.get(&(repository.clone(), identity, blob));
+        if identity.is_anonymous() || parent.is_some() {
+            return Vec::new();
+        }
+        let scope = repository.fact_scope();
+        let mut images = Vec::new();
+        for name in self.names(repository, identity).await {
+            images.extend(self.facts.granted_images(&scope, name.in_repository));
+        }
+        images.sort_unstable();
+        let newest_first = images.into_iter().rev().map(|(_, image)| image);
+        newest_first.take(RECALLED_IMAGES_MAX).collect()
     }
 
     /// Returns whether the upstream's last response to `identity` about `repository` was a grant,

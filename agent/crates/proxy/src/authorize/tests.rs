@@ -151,6 +151,13 @@ impl AuthorizerFixture {
             body.as_bytes(),
             Instant::now(),
         );
+        let repository = self.repository(name);
+        let principal = Principal::of(&client);
+        let image = darter_common::hash::sha256(&body);
+        let authorizer = &self.authorizer;
+        authorizer.record_served(&repository, &principal, Some(image), Instant::now());
+        let grants = &authorizer.outage_grants;
+        grants.record_children(&repository, principal.identity, image, body.as_bytes());
         assert_eq!(
             manifest.blobs,
             [Descriptor {
@@ -464,6 +471,7 @@ async fn when_the_registry_is_down_the_policy_decides() {
     ] {
         let mut fixture = AuthorizerFixture::start(policy, alice_only).await;
         granted(&fixture.ask(ALICE, "a", 'd').await);
+        fixture.show_manifest(ALICE, "a", 'd', LENGTH);
         fixture.show_manifest(ALICE, "b", 'e', 5);
         refused(fixture.ask(BOB, "a", 'd').await);
         fixture.registry.stop().await;
@@ -504,7 +512,7 @@ async fn when_the_registry_is_down_the_policy_decides() {
 #[tokio::test]
 async fn server_errors_are_outages_but_refusals_are_not() {
     let (fixture, status) = switchable_registry().await;
-    granted(&fixture.ask(ALICE, "a", 'd').await);
+    fixture.show_manifest(ALICE, "a", 'd', LENGTH);
     for failure in [500, 503] {
         status.store(failure, Ordering::SeqCst);
         advance_clock(GRANT_TTL).await;

@@ -1,7 +1,7 @@
 //! Caches the hub's description of a file at a commit, per client. The description is what the
 //! hub's response to a HEAD says about the file. The hub may describe a file to a client that it
 //! would not let download it, so a description is the client's grant only if `HubFile::is_granted`
-//! is true. A GET after a HEAD then needs no second check with the hub.
+//! is true. The GET after a HEAD then needs no second check with the hub, and nor do ranges.
 //!
 //! This module also limits the background work that prepares commits for an outage.
 
@@ -87,6 +87,15 @@ impl HubGrants {
     /// with the commit in place of any branch or tag. Nothing is cached if the description is too
     /// large, or if its headers name no commit.
     pub(super) fn insert(&self, request: &UpstreamRequest, file: &HubFile) {
+        self.insert_with_ttl(request, file, GRANT_TTL);
+    }
+
+    /// Makes the client's next download of the file need a new check.
+    pub(super) fn use_up(&self, request: &UpstreamRequest, file: &HubFile) {
+        self.insert_with_ttl(request, file, Duration::ZERO);
+    }
+
+    fn insert_with_ttl(&self, request: &UpstreamRequest, file: &HubFile, ttl: Duration) {
         let url_bytes = request.url.to_string().len() + file.url.to_string().len();
         if fits_in_cache_entry(&file.headers, url_bytes)
             && let Some(url) = file_url::url_at_named_commit(&request.url, &file.headers)
@@ -95,7 +104,7 @@ impl HubGrants {
             let entry = CachedCheck {
                 value: file.clone(),
                 asked_at: now,
-                expires_at: now + GRANT_TTL,
+                expires_at: now + ttl,
             };
             let mut grants = lock(&self.files);
             grants.insert((url, request.credential_hash()), entry);

@@ -317,7 +317,8 @@ impl Route {
         match self.last_failure {
             _ if !self.has_failed_while_up => Cause::Outage,
             Some(failure) if !failure.is_rate_limited => Cause::ServerError,
-            _ => Cause::LimitedOrSlow,
+            Some(_) => Cause::Limited,
+            None => Cause::Slow,
         }
     }
 

@@ -16,7 +16,6 @@ use darter_store::verify::BlobHasher;
 use darter_swarm::tags::ManifestInfo;
 use darter_tracker::Digest;
 use darter_upstream::{UpstreamRequest, content_length};
-use futures_util::future::ready;
 use futures_util::{TryFutureExt as _, TryStreamExt as _};
 use http::header::{ACCEPT_ENCODING, ACCEPT_RANGES, CONTENT_ENCODING};
 use http::{HeaderMap, HeaderValue, Method, StatusCode};
@@ -279,9 +278,6 @@ pub(super) fn reply_to_head(manifest_info: ManifestInfo, mut headers: HeaderMap)
 /// Returns whether the bytes of a manifest can be read from this node's cache or from peers within
 /// `PEERS_TIMEOUT`. The registry is not asked.
 pub(super) async fn is_in_cluster(request: &RegistryRequest<'_>, manifest: ManifestInfo) -> bool {
-    let Some(task) = request.task(manifest.digest) else {
-        return false;
-    };
     // In an outage, one request may call this function several times while it looks for a stale
     // response. A negative result is remembered, so that the request does not wait for
     // `PEERS_TIMEOUT` again.
@@ -289,12 +285,21 @@ pub(super) async fn is_in_cluster(request: &RegistryRequest<'_>, manifest: Manif
     if is_known_absent.load(Ordering::Relaxed) {
         return false;
     }
-    let blobs = request.services.blobs.clone();
-    let chunks = blobs.open_from_peers(task, manifest.length);
-    let read = chunks.try_flatten_stream().try_for_each(|_| ready(Ok(())));
-    let is_found = timeout(PEERS_TIMEOUT, read).await == Ok(Ok(()));
+    let is_found = read_from_cluster(request, manifest).await.is_some();
     is_known_absent.store(!is_found, Ordering::Relaxed);
     is_found
+}
+
+/// Returns the bytes of a manifest, if the cluster delivers them within `PEERS_TIMEOUT`.
+pub(super) async fn read_from_cluster(
+    request: &RegistryRequest<'_>,
+    manifest: ManifestInfo,
+) -> Option<Vec<u8>> {
+    let task = request.task(manifest.digest)?;
+    let blobs = request.services.blobs.clone();
+    let chunks = blobs.open_from_peers(task, manifest.length);
+    let read = chunks.try_flatten_stream().map_ok(Vec::from).try_concat();
+    timeout(PEERS_TIMEOUT, read).await.ok()?.ok()
 }
 
 /// Reads a manifest from the swarm. The caller must have checked that the client may have it: the

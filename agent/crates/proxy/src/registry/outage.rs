@@ -18,6 +18,7 @@ use darter_facts::possession::readable_tasks;
 use darter_facts::tag;
 use darter_swarm::tags::ManifestInfo;
 use darter_tracker::{Digest, TaskId};
+use futures_util::future::join_all;
 use http::header::ACCEPT;
 use http::{HeaderMap, StatusCode};
 
@@ -212,6 +213,7 @@ async fn stale_blob<'a>(
         // The body is empty, so the reply to a HEAD also answers this GET.
         return Some(StaleResponse::ready(Ok(Reply::head(headers, 0))));
     }
+    recall_parent(request, digest).await;
     let fact = permitted_fact(request, terms, Some(Subject::Blob(digest)), digest).await?;
     let &FactValue::Blob(_digest, length) = fact.value()? else {
         return None;
@@ -234,6 +236,21 @@ async fn stale_blob<'a>(
             outcome => Some(outcome),
         }
     }))
+}
+
+/// Looks for a blob in the images that the client has pulled.
+async fn recall_parent(request: &RegistryRequest<'_>, blob: Digest) {
+    let grants = request.outage_grants();
+    let repository = &request.repository;
+    let identity = request.principal().identity;
+    let recall = async |image: Digest| {
+        let described = request.local_fact(&Subject::Manifest(image)).manifest()?;
+        let body = manifest::read_from_cluster(request, described).await?;
+        grants.record_children(repository, identity, image, &body);
+        Some(())
+    };
+    let images = grants.images_to_recall(repository, identity, blob).await;
+    join_all(images.into_iter().map(recall)).await;
 }
 
 /// Returns the tasks from which a blob of an untrusted registry may be read, if the blob's

@@ -24,15 +24,7 @@ fn hello_path() -> String {
 
 #[tokio::test]
 async fn a_blob_is_answered_as_the_registry_would() {
-    let registry = RecordingRegistry::start(None, hello).await;
-    let proxy = ProxySetup {
-        granted: false,
-        ..ProxySetup::of(&registry)
-    }
-    .start()
-    .await;
-    // Grants are keyed by these names.
-    proxy.grant("http://registry.example:80", "library/busybox", &[]);
+    let (registry, proxy) = mirrored().await;
     let digest = BLOB.to_string();
     for (range, status, content_range, bytes) in [
         (None, 200, None, 0..1500),

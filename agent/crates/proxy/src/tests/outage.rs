@@ -128,7 +128,7 @@ impl Scene {
 #[tokio::test(start_paused = true)]
 async fn the_registry_answers_after_a_hiccup() {
     let scene = Scene::start(Allow).await;
-    for statuses in [&[503][..], &[429], &[502, 504, 500]] {
+    for statuses in [&[503][..], &[502, 504, 500]] {
         for headers in [&[][..], &[("retry-after", "1")]] {
             let mut left = VecDeque::from(statuses.to_vec());
             scene.set(move |seen| {
@@ -141,15 +141,6 @@ async fn the_registry_answers_after_a_hiccup() {
             assert_eq!(scene.pull("app:1", ALICE).await, "200", "{statuses:?}");
         }
     }
-    let mut limit = Some(429);
-    scene.set(move |seen| {
-        say(
-            seen,
-            limit.take_if(|_| !seen.is_probe())?,
-            &[("retry-after", "60")],
-        )
-    });
-    assert_eq!(scene.pull("app:1", ALICE).await, "200");
     let mut hang = Some(ScriptedReply::Hang(Vec::new()));
     scene.set(move |seen| hang.take_if(|_| !seen.is_probe()));
     assert_eq!(scene.pull("app:1", ALICE).await, "200");
@@ -170,37 +161,117 @@ async fn without_an_offer_the_client_gets_the_first_failure_or_a_late_answer() {
 
 #[tokio::test(start_paused = true)]
 async fn only_the_first_pull_waits_for_a_registry_that_hangs() {
-    for (verdict, other) in [("200 down", 0..3), ("200 limiting", 20..22)] {
-        let scene = Scene::start(Seen).await;
-        scene.prepare("other:1", ALICE).await;
-        scene.prepare("third:1", ALICE).await;
-        scene.set(move |seen| {
-            (verdict == "200 down" || !seen.is_probe()).then(|| ScriptedReply::Hang(Vec::new()))
-        });
-        for (image, seconds) in [
-            ("app:1", 20..22),
-            ("app:1", 0..3),
-            ("other:1", other),
-            ("third:1", 0..3),
-        ] {
-            let began = Instant::now();
-            assert_eq!(scene.pull(image, ALICE).await, verdict);
-            assert!(seconds.contains(&began.elapsed().as_secs()), "{seconds:?}");
-        }
-        scene.set(|_| None);
-        assert_eq!(scene.pull("app:1", ALICE).await, "200");
+    let scene = Scene::start(Seen).await;
+    scene.prepare("other:1", ALICE).await;
+    scene.set(|_| Some(ScriptedReply::Hang(Vec::new())));
+    for (image, seconds) in [("app:1", 20..22), ("app:1", 0..3), ("other:1", 0..3)] {
+        let began = Instant::now();
+        assert_eq!(scene.pull(image, ALICE).await, "200 down");
+        assert!(seconds.contains(&began.elapsed().as_secs()), "{seconds:?}");
+    }
+    scene.set(|_| None);
+    assert_eq!(scene.pull("app:1", ALICE).await, "200");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_slow_tag_is_waited_for() {
+    let scene = Scene::start(Seen).await;
+    let slow = |seen: &SeenRequest| ScriptedReply::Late(23 * SECOND, healthy(seen));
+    scene.set(move |seen| seen.path.contains("/manifests/").then(|| slow(seen)));
+    assert_eq!(scene.pull("app:1", ALICE).await, "200");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_registry_whose_storage_hangs_is_down_for_the_logins_that_it_accepts() {
+    let scene = Scene::start(Seen).await;
+    scene.set(|seen| (seen.path.contains("/app/")).then(|| ScriptedReply::Hang(Vec::new())));
+    let last_resort = [ALICE[0], ("cache-control", "darter-no-fallback")];
+    for (client, seconds) in [(&last_resort[..], 20..25), (ALICE, 120..125)] {
+        let began = Instant::now();
+        let resolve = request("HEAD", "/v2/app/manifests/1", client);
+        let response = exchange(scene.proxy.dial().await, resolve).await.unwrap();
+        assert_eq!(response.status(), 200);
+        assert!(seconds.contains(&began.elapsed().as_secs()), "{seconds:?}");
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_failure_that_a_client_can_cause_opens_nothing_beyond_seen() {
+async fn containerd_gets_a_stale_tag_only_as_its_last_resort() {
+    let scene = Scene::start(Seen).await;
+    scene.set(|seen| say(seen, 502, &[]));
+    let client = [ALICE[0], ("user-agent", "containerd/v2.2.0")];
+    for (prefix, status) in [("", 502), ("/last-resort", 200)] {
+        let resolve = request("HEAD", &format!("{prefix}/v2/app/manifests/1"), &client);
+        assert_eq!(scene.proxy.send(resolve).await.status(), status);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn under_a_rate_limit_the_last_resort_gets_only_public_images() {
+    let scene = Scene::start(Allow).await;
+    scene.set(|seen| {
+        let mut anybody = seen.clone();
+        let alice = ALICE[0].1.parse().unwrap();
+        anybody.headers.insert(ALICE[0].0, alice);
+        (seen.path.contains("/public/")).then(|| ScriptedReply::Say(healthy(&anybody)))
+    });
+    scene.prepare("public:1", &[]).await;
+    scene.set(|seen| say(seen, 429, &[]));
+    let last_resort = [ALICE[0], ("cache-control", "darter-no-fallback")];
+    assert_eq!(scene.pull("public:1", ALICE).await, "429");
+    assert_eq!(scene.pull("public:1", &last_resort).await, "200 limiting");
+    assert_eq!(scene.pull("app:1", &last_resort).await, "429");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_working_registry_authorizes_each_request() {
+    let scene = Scene::empty(Seen, None).await;
+    assert_eq!(scene.pull("app:1", ALICE).await, "200");
+    let layer = format!("/v2/app/blobs/{BLOB}");
+    scene.set(|seen| say(seen, 404, &[]).filter(|_| seen.path.contains("/blobs/")));
+    assert_eq!(scene.proxy.get(&layer, ALICE).await.0.status, 404);
+    scene.set(|seen| say(seen, 401, CHALLENGE));
+    let by_digest = format!("/v2/app/manifests/{}", sha256(image("1")));
+    assert_eq!(scene.proxy.get(&by_digest, ALICE).await.0.status, 401);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_login_that_has_read_no_layer_gets_only_its_manifest() {
+    let scene = Scene::start(Seen).await;
+    scene.prepare("app:2", ALICE).await;
+    let status = async |path: &str| scene.proxy.get(path, BOB).await.0.status;
+    assert_eq!(status("/v2/app/manifests/1").await, 200);
+    sleep(SECOND).await;
+    scene.set(|seen| say(seen, 502, &[]));
+    assert_eq!(status("/v2/app/manifests/1").await, 200);
+    assert_eq!(status("/v2/app/manifests/2").await, 502);
+    assert_eq!(status(&format!("/v2/app/blobs/{BLOB}")).await, 502);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_list_of_referrers_makes_no_image_public() {
+    let scene = Scene::start(Seen).await;
+    let index = [("content-type", "application/vnd.oci.image.index.v1+json")];
+    scene.set(move |seen| {
+        let list = answer(seen, 200, &index, br#"{"schemaVersion":2,"manifests":[]}"#);
+        (seen.path.contains("/referrers/")).then_some(ScriptedReply::Say(list))
+    });
+    let referrers = format!("/v2/app/referrers/{}", sha256(image("1")));
+    assert_eq!(scene.proxy.get(&referrers, &[]).await.0.status, 200);
+    sleep(SECOND).await;
+    scene.set(|seen| say(seen, 502, &[]));
+    assert_eq!(scene.pull("app:1", STRANGER).await, "502");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_failure_that_a_client_can_cause_is_no_outage() {
     let scene = Scene::start(Allow).await;
     for status in [429, 500, 503] {
         scene.set(move |seen| {
             say(seen, status, &[]).filter(|_| status == 429 || seen.header(ALICE[0].0).is_some())
         });
         assert_eq!(scene.pull("app:1", STRANGER).await, status.to_string());
-        assert_eq!(scene.pull("app:1", ALICE).await, "200 limiting");
+        assert_eq!(scene.pull("app:1", ALICE).await, status.to_string());
     }
     sleep(2 * SECOND).await;
     scene.set(|seen| say(seen, 503, &[]));
@@ -212,7 +283,7 @@ async fn a_registry_that_is_back_before_its_retry_after_resolves_the_tag() {
     let scene = Scene::start(Seen).await;
     scene.set(|seen| say(seen, 429, &[("retry-after", "100")]));
     for _ in 0..2 {
-        assert_eq!(scene.pull("app:1", ALICE).await, "200 limiting");
+        assert_eq!(scene.pull("app:1", ALICE).await, "429");
     }
     scene.set(|_| None);
     assert_eq!(scene.pull("app:1", ALICE).await, "200");
@@ -278,7 +349,7 @@ async fn a_rejected_password_ends_the_login_but_a_closed_repository_does_not() {
 
 #[tokio::test(start_paused = true)]
 async fn a_late_refusal_counts() {
-    for (delay, first) in [(6 * SECOND, "401"), (25 * SECOND, "200 limiting")] {
+    for delay in [6 * SECOND, 25 * SECOND] {
         let scene = Scene::start(Seen).await;
         scene.set(move |seen| {
             seen.header(ALICE[0].0)?;
@@ -287,7 +358,7 @@ async fn a_late_refusal_counts() {
                 answer(seen, 401, CHALLENGE, b""),
             ))
         });
-        assert_eq!(scene.pull("app:1", ALICE).await, first);
+        assert_eq!(scene.pull("app:1", ALICE).await, "401");
         sleep(delay).await;
         scene.set(|seen| say(seen, 502, &[]));
         assert_eq!(scene.pull("app:1", ALICE).await, "502");
@@ -296,11 +367,11 @@ async fn a_late_refusal_counts() {
 
 #[tokio::test(start_paused = true)]
 async fn a_login_keeps_its_own_images_unless_the_operator_bounds_that() {
-    for (credentials_outage_ttl, days, own, other) in [
-        (None, 0, "200 down", "200 down"),
-        (None, 400, "200 down", "502"),
-        (Some(7 * DAY), 6, "200 down", "200 down"),
-        (Some(7 * DAY), 8, "502", "502"),
+    for (credentials_outage_ttl, days, own) in [
+        (None, 0, "200 down"),
+        (None, 400, "200 down"),
+        (Some(7 * DAY), 6, "200 down"),
+        (Some(7 * DAY), 8, "502"),
     ] {
         let scene = Scene::empty(Seen, credentials_outage_ttl).await;
         scene.prepare("app:1", ALICE).await;
@@ -308,7 +379,7 @@ async fn a_login_keeps_its_own_images_unless_the_operator_bounds_that() {
         advance(days * DAY).await;
         scene.set(|seen| say(seen, 502, &[]));
         assert_eq!(scene.pull("app:1", ALICE).await, own, "{days}");
-        assert_eq!(scene.pull("app:2", ALICE).await, other, "{days}");
+        assert_eq!(scene.pull("app:2", ALICE).await, "502", "{days}");
     }
 }
 
@@ -337,10 +408,10 @@ async fn a_registry_that_is_back_but_slow_is_waited_for() {
 async fn allow_covers_a_registry_without_its_storage() {
     let scene = Scene::start(Allow).await;
     scene.prepare("other:1", BOB).await;
-    for (status, expected) in [(503, "503"), (500, "200 limiting")] {
+    for (status, expected) in [(503, "503"), (500, "200 down")] {
         scene.set(move |seen| say(seen, status, &[]).filter(|_| !seen.is_probe()));
         assert_eq!(scene.pull("app:1", BOB).await, expected);
-        assert_eq!(scene.pull("app:1", STRANGER).await, expected);
+        assert_eq!(scene.pull("app:1", STRANGER).await, status.to_string());
     }
 }
 
@@ -377,7 +448,7 @@ async fn allow_covers_a_new_password_that_a_registry_without_its_storage_accepts
         say(seen, 500, &[])
             .filter(|_| seen.path.contains("/app/") && seen.header(ALICE[0].0).is_some())
     });
-    assert_eq!(scene.pull("app:1", BOB).await, "200 limiting");
+    assert_eq!(scene.pull("app:1", BOB).await, "200 down");
     assert_eq!(scene.pull("app:1", STRANGER).await, "500");
 }
 

@@ -419,12 +419,7 @@ async fn a_manifest_is_seen_by_the_authorizer_before_the_client_has_it() {
         ScriptedReply::Say(answer(seen, status, &headers, body.as_bytes()))
     })
     .await;
-    let proxy = ProxySetup {
-        granted: false,
-        ..ProxySetup::of(&registry)
-    }
-    .start()
-    .await;
+    let proxy = ProxySetup::of(&registry).start().await;
     let blob = blob_path().replace("library/busybox", "a/b");
     for tag in ["missing", "packed", "page", "huge", "latest?token=x"] {
         proxy.get(&format!("/v2/a/b/manifests/{tag}"), &[]).await;

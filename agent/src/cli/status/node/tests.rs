@@ -11,7 +11,7 @@ fn node() -> NodeState {
     let layer = |task, mib: u64, ms| {
         json!({
             "task": task, "what": "team/app", "name": "registry.example.org/team/app:1.2",
-            "ended": "2027-01-04T09:15:02Z", "ms": ms,
+            "ended_unix_ms": 1_799_054_102_000_u64, "ms": ms,
             "bytes": mib * MIB, "from_peers": mib * MIB, "waited_ms": {"peers": ms},
         })
     };
@@ -44,7 +44,7 @@ fn a_failed_check_comes_first() {
     node.health = example_report(true, 0);
     node.pulls = json!([{
         "what": "team/app", "name": "registry.example.org/team/app:1.3",
-        "ended": "2027-01-04T09:20:41Z", "ms": 14_200,
+        "ended_unix_ms": 1_799_054_441_000_u64, "ms": 14_200,
         "bytes": 120 * MIB, "from_source": 120 * MIB, "waited_ms": {"upstream": 14_200},
         "reason": "no member answers this node",
     }]);

@@ -118,7 +118,7 @@ enum End {
     LastFailure,
     Abandoned,
 }
-use Cause::{LimitedOrSlow, LocalOutage, Outage, ServerError};
+use Cause::{Limited, LocalOutage, Outage, ServerError, Slow};
 use End::{Abandoned, Authoritative, LastFailure, ServedStale};
 use RouteId::{Own, Via};
 
@@ -428,17 +428,17 @@ fn an_upstream_that_responds_to_probes_has_no_outage() {
     let retried = &[LookingUpStale, Retrying, ServingStale];
     check(&[
         ("a 429 for a blob", Case { own, ..BLOB },
-            ServedStale(LimitedOrSlow), 0, &[ServingStale]),
+            ServedStale(Limited), 0, &[ServingStale]),
         ("a 429 for a tag", Case { own, ..TAG },
-            ServedStale(LimitedOrSlow), 0, &[ServingStale]),
+            ServedStale(Limited), 0, &[ServingStale]),
         ("a 429, nothing cached", Case { own, ..UNCACHED },
             LastFailure, 0, &[ServingStale, AwaitingLastAttempts]),
         ("a 429 after an outage", Case { own: Script(&[RateLimits], Fails), was_down: true, ..TAG },
-            ServedStale(LimitedOrSlow), 0, &[ServingStale]),
+            ServedStale(Limited), 0, &[ServingStale]),
         ("a 429 behind a dead cache", Case { own, via: Some(UNREACHABLE), ..TAG },
-            ServedStale(LimitedOrSlow), 4000, retried),
+            ServedStale(Limited), 4000, retried),
         ("a slow tag", Case { own: Script(&[Hangs], Responds(0)), ..TAG },
-            ServedStale(LimitedOrSlow), 20_000, retried),
+            ServedStale(Slow), 20_000, retried),
         ("a failing blob", Case { own: LIMITING, ..BLOB },
             ServedStale(ServerError), 1000, retried),
         ("a failing tag", Case { own: LIMITING, ..TAG },

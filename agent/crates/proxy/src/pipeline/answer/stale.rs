@@ -42,9 +42,9 @@ impl StaleResponder<'_> {
     ) -> Option<StaleKind> {
         for (candidate, request) in candidates {
             let adapter = self.adapters.for_request(request);
-            // Only `serve` spends requests on the question of whether a server error is an outage.
+            // Only `serve` spends requests on the question of whether the storage is lost.
             let cause = match candidate.cause {
-                Cause::ServerError => Cause::Outage,
+                Cause::ServerError | Cause::Slow => Cause::Outage,
                 cause => cause,
             };
             if let Some(terms) = terms(cause, request)
@@ -99,24 +99,28 @@ impl StaleResponder<'_> {
         &self,
         candidates: &'a [CandidateRequest],
     ) -> Vec<(Cause, StaleTerms, &'a Arc<ClientRequest>)> {
-        let has_server_error =
-            |(candidate, _): &CandidateRequest| candidate.cause == Cause::ServerError;
-        let mut storage_outage = None;
-        if candidates.iter().any(has_server_error)
-            && self.first_stale_kind(candidates).await.is_some()
-            && let Some(check) = self
-                .adapters
-                .for_request(self.direct_request)
-                .storage_check()
-                .await
-        {
-            storage_outage = check.run(&self.adapters.services.forwarder).await;
-        }
+        let storage_outage = self.storage_outage(candidates).await;
         let with_terms = |(candidate, request): &'a CandidateRequest| {
             let cause = storage_outage.unwrap_or(candidate.cause);
             Some((cause, terms(cause, request)?, request))
         };
         candidates.iter().filter_map(with_terms).collect()
+    }
+
+    /// Returns the kind of outage if an upstream that responds to probes has lost its storage.
+    async fn storage_outage(&self, candidates: &[CandidateRequest]) -> Option<Cause> {
+        let mut causes = candidates.iter().map(|(candidate, _)| candidate.cause);
+        let cause = causes.find(|cause| matches!(cause, Cause::ServerError | Cause::Slow))?;
+        self.first_stale_kind(candidates).await?;
+        let adapter = self.adapters.for_request(self.direct_request);
+        let check = adapter.storage_check().await?;
+        let forwarder = &self.adapters.services.forwarder;
+        if cause == Cause::ServerError {
+            return check.after_server_error(forwarder).await;
+        }
+        let may_be_outdated =
+            adapter.route_info()?.mutable_ref.is_some() && !self.direct_request.is_last_resort();
+        check.after_silence(forwarder, may_be_outdated).await
     }
 
     async fn serve_candidate(
@@ -183,7 +187,7 @@ fn terms(cause: Cause, request: &ClientRequest) -> Option<StaleTerms> {
         }),
         Cause::LocalOutage => Some(own_grants),
         // A working registry may fail revoked credentials in this way, so none count.
-        Cause::ServerError | Cause::LimitedOrSlow => {
+        Cause::ServerError | Cause::Slow | Cause::Limited => {
             request.is_last_resort().then_some(StaleTerms {
                 is_public_only: true,
                 ..own_grants
