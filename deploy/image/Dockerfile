@@ -18,10 +18,8 @@ RUN target="$(uname -m)-unknown-linux-musl" \
     && cargo build --profile shipped --locked --package darter-agent --bin darter --target "$target" \
     && mkdir -p /image/usr/bin \
     && strip -o /image/usr/bin/darter "target/$target/shipped/darter"
-# What the agent needs besides: the system's certificate authorities, and places for its cache and for `darter demo`. Init containers
-# of older manifests call `install`, which darter does under that name.
-RUN ln -s darter /image/usr/bin/install \
-    && cp --dereference --parents /etc/ssl/certs/ca-certificates.crt /image \
+# What the agent needs besides: the system's certificate authorities, and places for its cache and for `darter demo`.
+RUN cp --dereference --parents /etc/ssl/certs/ca-certificates.crt /image \
     && install -d -m 1777 /image/tmp \
     && install -d -o 65532 -g 65532 -m 0700 /image/var/lib/darter
 

@@ -15,7 +15,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 use serde_json::{Value, json};
 
 pub(crate) use self::render::OLDEST;
-use self::render::{POLICIES_SINCE, items, objects, render};
+use self::render::{POLICIES_SINCE, items, objects, render, template};
 use crate::package::VERSION;
 use crate::publish::Registry;
 use crate::step::{copy_folder, output, root, target};
@@ -94,7 +94,7 @@ pub(crate) fn check(helm: &str, rendered: &BTreeMap<&str, String>) -> Result<Vec
     follow_ports(helm, &chart)?;
     follow_places(helm, &chart)?;
     reuse_released_values(helm, &chart)?;
-    run_first_image(helm, &chart)?;
+    refuse_older_values(helm, &chart)?;
     give_crio_ports(helm, &chart)?;
     provider::check(helm, &chart)?;
     rollout::check(helm, &chart)?;
@@ -310,7 +310,7 @@ fn published(helm: &str) -> Result<String> {
     Ok(text)
 }
 
-/// The values that both checks of upgrades set.
+/// The values that the checks of upgrades set.
 const UPGRADED: [&str; 4] = [
     "containerd=true",
     "config.registries.a.insecure_http=true",
@@ -340,9 +340,6 @@ fn reuse_released_values(helm: &str, chart: &Path) -> Result<()> {
         let empty = ["models=true", "config.endpoints=null"];
         let provider = ["credentialProvider=eks"];
         for values in [&[][..], &UPGRADED, &all, &empty, &provider] {
-            // Reused limits stay, and the agent's buffer follows that of memory.
-            let limits = ["resources.limits.memory=1Gi", "config.cache.min_free=25%"];
-            let values = &[values, &limits].concat();
             let [today, reused] =
                 [chart, &copy].map(|it| objects(&render(helm, it, OLDEST, values)?));
             if let Some(difference) = difference("", &today?, &reused?) {
@@ -356,38 +353,15 @@ fn reuse_released_values(helm: &str, chart: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Checks that a pinned image of version 0.1.0 is given only commands and flags that it has.
-fn run_first_image(helm: &str, chart: &Path) -> Result<()> {
-    let surface = fs::read_to_string(root()?.join(RECORDS).join("2c327da/surface.txt"))?;
-    let has = |fact: String| {
-        surface
-            .lines()
-            .any(|it| it.trim_end_matches(" VALUE") == fact)
-    };
-    let values = [&UPGRADED[..], &["image.tag=0.1.0", "cleanup=true"]].concat();
-    let objects = serde_saphyr::from_multiple::<Value>(&render(helm, chart, OLDEST, &values)?)?;
-    let pods = objects
-        .iter()
-        .flat_map(|it| [&it["spec"], &it["spec"]["template"]["spec"]]);
-    let containers =
-        pods.flat_map(|pod| items(&pod["initContainers"]).chain(items(&pod["containers"])));
-    for container in containers {
-        let args: Vec<&str> = items(&container["args"])
-            .filter_map(Value::as_str)
-            .collect();
-        let words = args
-            .iter()
-            .take_while(|it| it.chars().all(char::is_alphabetic));
-        let command = words.fold("darter".to_owned(), |command, word| command + " " + word);
-        let mut flags = args
-            .iter()
-            .filter_map(|it| it.strip_prefix("--")?.split('=').next());
-        ensure!(
-            has(format!("command {command}"))
-                && flags.all(|it| has(format!("flag {command} --{it}"))),
-            "the image of version 0.1.0 cannot run {args:?}"
-        );
-    }
+/// Checks that the chart refuses the defaults that `--reuse-values` carries over from older charts.
+fn refuse_older_values(helm: &str, chart: &Path) -> Result<()> {
+    let refused = template(helm, chart, OLDEST, &["minReadySeconds=null"]).output()?;
+    let told = String::from_utf8_lossy(&refused.stderr);
+    ensure!(
+        !refused.status.success() && told.contains("--reset-then-reuse-values"),
+        "the chart without minReadySeconds: {}, {told}",
+        refused.status
+    );
     Ok(())
 }
 

@@ -1,35 +1,6 @@
-{{/* Completes the values of earlier charts, which --reuse-values supplies. Every template begins with this. */}}
-{{- define "darter.complete" }}
-{{- if not (and .Values.seedStorage .Values.monitor .Values.alerts .Values.dashboard) }}
-{{- $_ := mergeOverwrite .Values (mergeOverwrite (.Files.Get "added-values.yaml" | fromYaml) (deepCopy .Values)) }}
-{{- end }}
-{{- /* The charts without this value have other defaults for a rollout. */}}
-{{- if not (hasKey .Values "takeOverSeconds") }}
-{{- $_ := set .Values "takeOverSeconds" 10 }}
-{{- if eq (int .Values.gracePeriodSeconds) 75 }}{{ $_ := set .Values "gracePeriodSeconds" 615 }}{{ end }}
-{{- with (.Values.updateStrategy).rollingUpdate }}
-{{- if eq (toString .maxUnavailable) "10%" }}{{ $_ := unset . "maxUnavailable" }}{{ end }}
-{{- end }}
-{{- end }}
-{{- /* The charts up to 0.4.0 lack these values, and their default class evicts pods. */}}
-{{- range $key, $default := dict "minReadySeconds" 75 "nodeResolvConf" "/etc/resolv.conf" "nodeMountTable" "/proc/1/mountinfo" "cleanup" "auto" }}
-{{- if not (hasKey $.Values $key) }}
-{{- $_ := set $.Values $key $default }}
-{{- if eq (toString $.Values.priorityClassName) "system-node-critical" }}
-{{- $_ := merge (unset $.Values "priorityClassName") (dict "priorityClassName" "darter" "hadOldPriorityClass" true) }}
-{{- end }}
-{{- end }}
-{{- end }}
-{{- end }}
-
 {{/* Not empty if Helm talks to a cluster. `helm template` and Argo CD do not. */}}
 {{- define "darter.seesCluster" }}
 {{- if lookup "v1" "Namespace" "" "kube-system" }}true{{ end }}
-{{- end }}
-
-{{/* Not empty if the values pin the image of version 0.1, which has only `pod chown` and `pod pause`. */}}
-{{- define "darter.image.first" }}
-{{- if and (not .Values.image.digest) (regexMatch "^(v?0[.]1([.-]|$)|2c327da)" (.Values.image.tag | default "")) }}true{{ end }}
 {{- end }}
 
 {{/* The configuration: what the chart's pods need, and over it what the values say. */}}
@@ -196,7 +167,7 @@ terminationGracePeriodSeconds: 2
 {{/* A changed configuration replaces the pods. The running agents follow `hold` by themselves. */}}
 {{- define "darter.annotations" -}}
 {{- $config := include "darter.config" . | fromYaml }}
-{{- if not (include "darter.image.readsHoldOnce" .) }}{{ $_ := unset $config "hold" }}{{ end -}}
+{{- $_ := unset $config "hold" -}}
 checksum/config: {{ list $config .Values.files | toJson | sha256sum }}
 {{- with .Values.podAnnotations }}
 {{ toYaml . }}

@@ -4,7 +4,6 @@
 {{- range $name, $given := .Values.hold }}
 {{- if $given }}
 {{- $entry := omit $given "secret" "secretKey" "include" "exclude" }}
-{{- /* An earlier agent may read this during an upgrade, and would refuse even an empty list. */}}
 {{- with $given.include }}{{ $_ := set $entry "include" . }}{{ end }}
 {{- with $given.exclude }}{{ $_ := set $entry "exclude" . }}{{ end }}
 {{- if $given.namespaces }}{{ $_ := set $entry "folder" true }}{{ end }}
@@ -30,30 +29,6 @@
 {{- $names := list }}
 {{- range .Values.hold }}{{ with (. | default dict).secret }}{{ $names = append $names . }}{{ end }}{{ end }}
 {{- $names | uniq | sortAlpha | toJson }}
-{{- end }}
-
-{{/* Only a release up to 0.4.0 needs the Secrets mounted. Later ones read them from the API server. */}}
-{{- define "darter.hold.mounts" }}
-{{- range $name, $entry := .Values.hold }}
-{{- if and ($entry).secret (include "darter.image.readsHoldOnce" $) }}
-- {name: login-{{ $name }}, mountPath: /etc/darter/logins/{{ $name }}, readOnly: true}
-{{- end }}
-{{- end }}
-{{- end }}
-
-{{/* A missing Secret is a problem of its entry, and does not stop the agent. */}}
-{{- define "darter.hold.volumes" }}
-{{- range $name, $entry := .Values.hold }}
-{{- if and ($entry).secret (include "darter.image.readsHoldOnce" $) }}
-{{- $key := include "darter.hold.key" $entry }}
-- name: login-{{ $name }}
-  secret:
-    secretName: {{ $entry.secret | quote }}
-    optional: true
-    defaultMode: 288 # 0440
-    items: [{key: {{ $key | quote }}, path: {{ print $entry.secret "/" $key | quote }}}]
-{{- end }}
-{{- end }}
 {{- end }}
 
 {{/* Not empty if there are claims in the default directory, and a node runs Talos. Its kubelet is a

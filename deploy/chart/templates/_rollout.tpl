@@ -1,19 +1,5 @@
 {{/* How the agents' pods are replaced. "Upgrading" in README.md explains the two orders. */}}
 
-{{/* Not empty if the image's tag names a release up to 0.3.0, which cannot take over from a running
-agent. A maxSurge in the values overrules the tag. */}}
-{{- define "darter.image.cannotTakeOver" }}
-{{- $tags := "^(v?0[.][12]([.-]|$)|v?0[.]3([.]0)?$|7d49ef7|2c327da|13a7c7a|afafc56)" }}
-{{- if and (not .Values.image.digest) (regexMatch $tags (.Values.image.tag | default "")) (not (include "darter.hasSurge" .Values.updateStrategy)) }}true{{ end }}
-{{- end }}
-
-{{/* Not empty if the image's tag names a release up to 0.4.0, which reads `hold` only at its start. The
-tag counts even beside a digest, which names no release. */}}
-{{- define "darter.image.readsHoldOnce" }}
-{{- $tags := "^(v?0[.][123]([.-]|$)|v?0[.]4([.]0)?(-|$)|7d49ef7|2c327da|13a7c7a|afafc56|8915ef9)" }}
-{{- if regexMatch $tags (.Values.image.tag | default "") }}true{{ end }}
-{{- end }}
-
 {{/* Not empty if the agent has clients that cannot fall back to their upstream. */}}
 {{- define "darter.hasClientsWithoutFallback" }}
 {{- if or .Values.models .Values.docker.ca (.Values.config.hijack).hosts .Values.config.endpoints .Values.config.rules }}true{{ end }}
@@ -44,7 +30,7 @@ declared ports, and two pods on a node cannot declare the same ones. */}}
 {{- $given := .Values.updateStrategy | default dict }}
 {{- if or $given.rollingUpdate (eq ($given.type | default "") "OnDelete") }}
 {{- include "darter.hasSurge" $given }}
-{{- else if and (include "darter.hasClientsWithoutFallback" .) (not (include "darter.image.cannotTakeOver" .)) }}
+{{- else if include "darter.hasClientsWithoutFallback" . }}
 {{- if not (include "darter.services.named" .) }}true{{ end }}
 {{- end }}
 {{- end }}
@@ -64,7 +50,7 @@ own, and the chart cannot see whether another class would evict a user's pod for
 {{- if include "darter.surges" . }}darter{{ else }}{{ .Values.priorityClassName | default "" }}{{ end }}
 {{- end }}
 
-{{/* The default of config.drain. A release up to 0.3.0 accepts no client while it drains. */}}
+{{/* The default of config.drain. */}}
 {{- define "darter.drain" }}
-{{- if include "darter.image.cannotTakeOver" . }}60{{ else }}{{ sub (.Values.gracePeriodSeconds | default 30) 15 | min 3600 }}{{ end }}s
+{{- sub (.Values.gracePeriodSeconds | default 30) 15 | min 3600 }}s
 {{- end }}

@@ -1,4 +1,3 @@
-{{- include "darter.complete" . -}}
 {{- define "darter.cleanup" -}}
 name: darter-cleanup
 namespace: {{ .Release.Namespace }}
@@ -25,7 +24,7 @@ rendered only for a Helm that talks to the cluster. */}}
 {{- if eq .name "containerd" }}{{ $isWanted = true }}{{ end }}
 {{- end }}
 {{- end }}
-{{- if and $isWanted (not (include "darter.image.first" .)) }}
+{{- if $isWanted }}
 apiVersion: v1
 kind: ServiceAccount
 metadata:

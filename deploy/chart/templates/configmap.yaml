@@ -1,4 +1,3 @@
-{{- include "darter.complete" . -}}
 apiVersion: v1
 kind: ConfigMap
 metadata:

@@ -1,14 +1,13 @@
-{{- include "darter.complete" . -}}
+{{- /* --reuse-values passes old defaults from release to release, among them a PriorityClass that evicts pods. */}}
+{{- if not (hasKey .Values "minReadySeconds") }}
+{{- fail "minReadySeconds is missing, because --reuse-values has kept the defaults of an old chart: upgrade with --reset-then-reuse-values instead" }}
+{{- end }}
 {{- $named := include "darter.registries" . }}
 {{- if and .Values.crio (not $named) }}
 {{- fail "crio needs the registries that are meant, in config.registries" }}
 {{- end }}
 {{- if and .Values.docker.ca (not (dig "hijack" "hosts" list .Values.config)) }}
 {{- fail "docker.ca needs the registries that are meant, in config.hijack.hosts" }}
-{{- end }}
-{{- $first := include "darter.image.first" . }}
-{{- if and $first (or .Values.crio (and .Values.containerd (not $named)) .Values.models .Values.startupTaint .Values.runtimeSocket .Values.config.repositories .Values.hold (kindIs "string" .Values.containerd)) }}
-{{- fail "image.tag pins version 0.1, which lacks crio, unnamed registries, models, startupTaint, runtimeSocket, config.repositories, hold and kinds of containerd: remove the tag" }}
 {{- end }}
 {{- $admin := include "darter.port.admin" . }}
 {{- $host := include "darter.admin.host" . }}
@@ -22,12 +21,8 @@
 {{- end }}
 {{- $snapshots := and .Values.unpack (print (dir (dir $blobs)) "/io.containerd.snapshotter.v1.overlayfs") }}
 {{- $surges := include "darter.surges" . }}
-{{- $readsHoldOnce := include "darter.image.readsHoldOnce" . }}
 {{- if .Values.config.credential_provider }}
 {{- fail "config.credential_provider is for hosts: in the chart, set credentialProvider" }}
-{{- end }}
-{{- if and .Values.credentialProvider $readsHoldOnce }}
-{{- fail "image.tag names a release up to 0.4.0, which lacks credentialProvider: remove the tag" }}
 {{- end }}
 # deploy/kustomize/base/daemonset.yaml has the reasons for these settings. `cargo xtask deploy` compares the two.
 apiVersion: apps/v1
@@ -108,9 +103,6 @@ spec:
         - name: containerd
           {{- include "darter.containerd" $ | nindent 10 }}
           {{- include "darter.init.resources" $ | nindent 10 }}
-          {{- if $first }}
-          args: [node, configure, --runtime, containerd, --root, /host, --config, /etc/darter/config/agent.yaml, --force]
-          {{- else }}
           # It never fails. What is left to do is in its termination message.
           args:
             - pod
@@ -120,11 +112,9 @@ spec:
             {{- if kindIs "string" . }}
             - --containerd={{ . }}
             {{- end }}
-          {{- end }}
           env:
             - name: DARTER_NODE_ADVERTISE
               valueFrom: {fieldRef: {fieldPath: status.podIP}}
-            {{- /* Variables and not flags, which the images of earlier releases would refuse. */}}
             - name: POD_NAME
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
             - {name: POD, value: "{{ $.Release.Namespace }}/$(POD_NAME)"}
@@ -151,7 +141,7 @@ spec:
           env:
             - name: DARTER_NODE_NAME
               valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
-            {{- if or .Values.zones .Values.startupTaint (and $readsHoldOnce (include "darter.readsNode" .)) }}
+            {{- if or .Values.zones .Values.startupTaint }}
             - name: DARTER_NODE_KUBERNETES_NODE
               valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
             {{- end }}
@@ -160,9 +150,7 @@ spec:
             {{- end }}
             - name: DARTER_NODE_ADVERTISE
               valueFrom: {fieldRef: {fieldPath: status.podIP}}
-            {{- if not (include "darter.image.cannotTakeOver" .) }}
             - {name: TAKE_OVER, value: "true"}
-            {{- end }}
             - {name: POD_DARTER_IMAGE, value: {{ include "darter.image" . | quote }}}
             - name: POD_DARTER_NAME
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
@@ -243,9 +231,6 @@ spec:
             {{- if .Values.nodeMountTable }}
             - {name: mount-table, mountPath: /etc/darter/mount-table, readOnly: true}
             {{- end }}
-            {{- with include "darter.hold.mounts" . | trim }}
-            {{- . | nindent 12 }}
-            {{- end }}
             {{- if .Values.docker.ca }}
             - {name: ca, mountPath: /etc/darter/ca, readOnly: true}
             {{- end }}
@@ -268,9 +253,6 @@ spec:
             {{- end }}
       volumes:
         {{- include "darter.volumes" . | nindent 8 }}
-        {{- with include "darter.hold.volumes" . | trim }}
-        {{- . | nindent 8 }}
-        {{- end }}
         - name: cache
           hostPath: {path: {{ $cache }}, type: DirectoryOrCreate}
         {{- with .Values.nodeResolvConf }}

@@ -1,4 +1,3 @@
-{{- include "darter.complete" . -}}
 {{- $cache := (include "darter.config" . | fromYaml).cache }}
 {{- if $cache.folders }}
 {{- fail "config.cache.folders is for hosts: in the chart, config.cache.dir moves the folders too" }}
@@ -20,9 +19,6 @@
 {{- end }}
 {{- if and $patterns (not (hasPrefix "hf://" (toString ($entry).source))) }}
 {{- fail (printf "hold.%s: include and exclude select the files of a model, which begins with hf://" $name) }}
-{{- end }}
-{{- if and $patterns (include "darter.image.readsHoldOnce" $) }}
-{{- fail (printf "image.tag names a release up to 0.4.0, which lacks hold.%s.include and exclude: remove the tag" $name) }}
 {{- end }}
 {{- range $namespace := ($entry).namespaces }}
 {{- $claim := dict "Values" $.Values "Capabilities" $.Capabilities "entry" $name "namespace" $namespace }}

@@ -1,4 +1,3 @@
-{{- include "darter.complete" . -}}
 {{- if .Values.models }}
 # Leads each pod to the agent of its own node, which asks the hub with the pod's token: it never crosses the network in clear.
 apiVersion: v1

@@ -1,4 +1,3 @@
-{{- include "darter.complete" . -}}
 {{- if .Values.podMonitor }}
 apiVersion: monitoring.coreos.com/v1
 kind: PodMonitor

@@ -1,4 +1,3 @@
-{{- include "darter.complete" . -}}
 {{- $peer := include "darter.port.peer" . }}
 {{- $gossip := include "darter.port.gossip" . }}
 # Makes the cluster keep a list of all agents and seeds, which they find each other by.

@@ -1,4 +1,3 @@
-{{- include "darter.complete" . -}}
 {{- if or .Values.seeds (eq (include "darter.priorityClass" .) "darter") }}
 apiVersion: scheduling.k8s.io/v1
 kind: PriorityClass

@@ -1,4 +1,3 @@
-{{- include "darter.complete" . -}}
 {{- $accounts := list "darter" }}
 {{- if .Values.seeds }}{{ $accounts = append $accounts (include "darter.seed.account" .) | uniq }}{{ end }}
 {{- range $accounts }}

@@ -1,4 +1,3 @@
-{{- include "darter.complete" . -}}
 {{- if .Values.seeds }}
 # Why it is so is in deploy/kustomize/components/seed.
 apiVersion: apps/v1

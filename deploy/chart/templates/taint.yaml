@@ -1,4 +1,3 @@
-{{- include "darter.complete" . -}}
 {{- if .Values.startupTaint }}
 # RBAC cannot limit this right to one node or one field. The policy below does.
 apiVersion: rbac.authorization.k8s.io/v1

@@ -50,7 +50,6 @@ fn pass_patterns(helm: &str, chart: &Path) -> Result<()> {
     let too_many = format!("hold.llama.include={{{}}}", ["a"; 256].join(","));
     for wrong in [
         too_many.as_str(),
-        "image.tag=0.4.0",
         "hold.llama.source=registry.example.org/app:1",
         "hold.llama.include=*.json",
     ] {

@@ -34,13 +34,12 @@ const FORMS: [(&str, &str, &str); 4] = [
     ),
 ];
 
-const REFUSED: [&str; 7] = [
+const REFUSED: [&str; 6] = [
     "credentialProvider=true",
     "credentialProvider=ecr",
     "credentialProvider.config=/a",
     "credentialProvider.config=a,credentialProvider.binDir=/b",
     "credentialProvider.config=/../a,credentialProvider.binDir=/b",
-    "credentialProvider=eks,image.tag=0.4.0",
     "config.credential_provider.config=/a",
 ];
 

@@ -39,13 +39,11 @@ fn replace_pods(rendered: impl Fn(&[&str]) -> Result<Value>) -> Result<()> {
     let beside = |pace| json!({"maxSurge": pace, "maxUnavailable": 0});
     let after = |pace| json!({"maxSurge": 0, "maxUnavailable": pace});
     let docker = "models=false,docker.ca=ca,config.hijack.hosts={a}";
-    let own_surge = "image.tag=0.3.0,updateStrategy.rollingUpdate.maxSurge=5%";
+    let own_surge = "updateStrategy.rollingUpdate.maxSurge=5%";
     let own_pace = "updateStrategy.rollingUpdate.maxUnavailable=10%";
     for (value, pace, drain) in [
         ("models=false,containerd=true", after("20%"), "600s"),
         (docker, beside("10%"), "600s"),
-        ("image.tag=0.10.0", beside("10%"), "600s"),
-        ("image.tag=0.3.0", after("20%"), "60s"),
         ("gracePeriodSeconds=75", beside("10%"), "60s"),
         ("updateStrategy=null", beside("10%"), "600s"),
         ("updateStrategy.type=OnDelete", after("20%"), "600s"),
@@ -123,7 +121,7 @@ fn evict_nothing(rendered: impl Fn(&[&str]) -> Result<Value>) -> Result<()> {
     Ok(())
 }
 
-/// Checks that `hold` is no part of any pod, unless the image reads it only at its start.
+/// Checks that `hold` is no part of any pod.
 fn follow_hold(helm: &str, chart: &Path) -> Result<()> {
     let entries = "hold.a.source=hf://org/a,hold.a.secret=hub,hold.a.nodes=gpu=a100,\
         hold.a.namespaces={serving},config.hold.b.source=alpine";
@@ -132,18 +130,10 @@ fn follow_hold(helm: &str, chart: &Path) -> Result<()> {
         let templates = objects.iter().map(|it| it["spec"]["template"].clone());
         Ok(templates.filter(Value::is_object).collect())
     };
-    for (value, is_replaced) in [
-        ("zones=true", false),
-        ("zones=false", false),
-        ("image.tag=0.4.0", true),
-    ] {
+    for value in ["zones=true", "zones=false"] {
         let before = pods(&["seeds=1", value])?;
         let after = pods(&["seeds=1", value, entries])?;
-        let mounts_secret = after.to_string().contains("login-a");
-        ensure!(
-            (before != after) == is_replaced && mounts_secret == is_replaced,
-            "with {value}, hold gives the pods {after}"
-        );
+        ensure!(before == after, "with {value}, hold gives the pods {after}");
     }
     Ok(())
 }
