@@ -56,7 +56,7 @@ cleanup: auto
 
 # Lets the agents run the kubelet's image credential provider: eks, gke or aks. On other platforms,
 # give the paths in the kubelet's two flags, as {config: PATH, binDir: PATH}. hold and preheats then
-# need no Secret. In an outage, every client on a node's loopback gets the private images that the
+# need no Secret. In an outage, the runtime and root get the private images that the
 # nodes' identity could read. Read "Cloud registries" in docs/registries.md first.
 credentialProvider: null
 
