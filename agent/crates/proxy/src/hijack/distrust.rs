@@ -36,8 +36,8 @@ impl DistrustWarnings {
         let registry = host.authority();
         tracing::warn!(
             %registry,
-            "a client does not trust this agent's certificate: give it the CA of hijack.cert, for \
-             docker as /etc/docker/certs.d/{registry}/ca.crt"
+            "a client does not trust this agent's certificate: for docker or CRI-O, run `darter \
+             node configure`. Give any other client the CA of hijack.cert, beside those that it has"
         );
         true
     }
