@@ -455,7 +455,7 @@ fn containerd_setup_in_a_pod_is_best_effort() {
         told
     };
     let tell = |registries: &str| {
-        let cache = format!("cache: {{dir: {}}}", top.path().display());
+        let cache = format!("cache: {{dir: {}/cache}}", top.path().display());
         fs::write(&config, format!("{cache}\nregistries: {registries}\n")).unwrap();
         run(&[
             "--containerd",
@@ -470,9 +470,9 @@ fn containerd_setup_in_a_pod_is_best_effort() {
         told.contains("images of b.example bypass") && told.contains("https://mirror.example"),
         "{told}"
     );
-    assert!(text(&hosts("a.example")).contains("http://127.0.0.1:65001"));
+    assert!(text(&hosts("a.example")).contains("https://127.0.0.1:65001"));
     assert_eq!(text(&hosts("b.example")), theirs);
-    let verdict = top.path().join("node-problems.json");
+    let verdict = top.path().join("cache/node-problems.json");
     assert!(text(&verdict).contains("images of b.example bypass"));
     tell("{c.example: {}}");
     assert_eq!(text(&verdict), "[]");
@@ -756,7 +756,7 @@ fn systemd_opens_what_the_agent_expects() {
     );
     line(
         "darter.service",
-        "ExecStartPre=+-/bin/chown --silent darter /etc/darter/ca.key",
+        "ExecStartPre=+-/bin/chown --silent darter /etc/darter/ca.key /etc/darter/listener.pem",
     );
     let limit = &workloads()[0]["spec"]["template"]["spec"]["containers"][0]["resources"]["limits"]
         ["memory"];

@@ -616,6 +616,9 @@ async fn a_challenge_is_left_alone_where_the_agents_realm_would_not_work() {
     let closed = format!("http://{}/token", scene.stage.agent(1).addresses().admin);
     scene.registry().realm.clone_from(&closed);
     assert_eq!(realm_for(&[]).await, closed);
+    // podman might send its password there without checking the certificate.
+    let podman = ("user-agent", "containers/5.23.1");
+    assert!(realm_for(&[podman]).await.starts_with(&own));
     // A filter lets only clients through, or the service has moved.
     let moved = [("location", &*scene.tokens.url("/token"))];
     for response in [reply(403, &[], b"no"), reply(301, &moved, b"")] {

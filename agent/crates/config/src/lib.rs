@@ -81,6 +81,9 @@ pub use types::{
     RegistryMirror, RuleConfig, TlsIdentity, Transport, UnpackConfig, VerifyMode, WhenRegistryDown,
 };
 
+/// The name of the file with the certificate and the key by which a runtime recognises the agent.
+pub const NODE_CERTIFICATE_FILE: &str = "listener.pem";
+
 use check::{ListenAddresses, Protocol};
 
 /// The minimum of the key `drain`, which is the time that a stopping agent gives its clients'
@@ -203,6 +206,15 @@ impl Config {
         env: impl Iterator<Item = (String, String)>,
     ) -> Result<Self, Problems> {
         Self::parse(&path.display().to_string(), &read_text(path)?, env).map(Self::with_node_state)
+    }
+
+    /// Returns the files that may have the node's certificate, in the order in which they count.
+    #[must_use]
+    pub fn node_certificate_files(&self) -> Vec<PathBuf> {
+        vec![
+            self.cache.dir.join(NODE_CERTIFICATE_FILE),
+            Path::new(&self.document.file_name).with_file_name(NODE_CERTIFICATE_FILE),
+        ]
     }
 
     /// Adds what depends on this node's state: the imported CAs, and the warnings about

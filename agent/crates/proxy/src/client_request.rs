@@ -73,6 +73,8 @@ pub(crate) struct ClientRequest {
     pub(crate) pull_through_cache_request: Option<UpstreamRequest>,
     /// Whether this is that separate request, which has none of the client's credentials.
     pub(crate) is_cache_route: bool,
+    /// Whether the client has reached the agent over TLS.
+    pub(crate) is_over_tls: bool,
     /// On a `ClientRequest` that itself goes to a pull-through cache: whether it is tried only if
     /// the registry is unreachable, instead of before the registry.
     pub(crate) is_last_resort_route: bool,
@@ -110,6 +112,7 @@ pub(crate) struct RequestNotes {
     /// The explanation of `is_stale_denied` or `is_blocked` for `darter why`, once the request has
     /// failed.
     pub(crate) why_stale_was_denied: OnceLock<&'static str>,
+    pub(crate) symptom: Mutex<Symptom>,
     /// Whether the cluster has been asked for the requested manifest, and has not delivered it in
     /// time. The request then does not wait for the manifest again.
     pub(crate) cluster_lacks_manifest: AtomicBool,
@@ -153,7 +156,24 @@ pub(crate) struct RequiredLink {
     pub(crate) page: UpstreamRequest,
 }
 
+/// How the attempts at a request fail.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) enum Symptom {
+    #[default]
+    Silence,
+    ServerError,
+    /// Any other failure, which may lie between the agent and the upstream.
+    Other,
+}
+
 impl ClientRequest {
+    /// Returns whether the client may send its password to a token service without checking that
+    /// service's certificate. podman's library does so for a mirror that it takes for insecure.
+    pub(crate) fn may_trust_any_realm(&self) -> bool {
+        use darter_common::quirks::Quirk::SendsNoCredentialsToMirrors;
+        self.link_map.is_some() && self.quirks.has(SendsNoCredentialsToMirrors)
+    }
+
     pub(crate) fn url(&self) -> &Uri {
         &self.upstream_request.url
     }
@@ -350,6 +370,7 @@ impl RawRequest {
             pull_through_cache_request: None,
             is_at_endpoint: false,
             is_cache_route: false,
+            is_over_tls: self.client_scheme == "https",
             is_last_resort_route: false,
             has_heartbeats: false,
             waits_for_slow_disk: false,

@@ -303,14 +303,16 @@ impl RequestIdentifier {
         // - A rule has sent a proxied request (whose `link_map` is `None`) to another registry.
         //   That rule might not cover the client's other requests.
         // - The client never gets a stale response. The agent's realm exists to see a client's
-        //   password, by which the agent recognises the client in an outage.
+        //   password, by which the agent recognises the client in an outage. A client that may trust
+        //   any realm keeps it all the same.
         let is_redirected_by_rule = client_request.link_map.is_none()
             && client_request.named_server != client_request.contacted_server;
         let operator_excludes_swarm = client_request.configured_bypass == Some(MissReason::Direct);
         let is_never_served_stale =
             client_request.outage_policy == WhenRegistryDown::Deny || operator_excludes_swarm;
+        let is_realm_needed = !is_never_served_stale || client_request.may_trust_any_realm();
         client_request.realm_origin =
-            realm_origin.filter(|_| !is_redirected_by_rule && !is_never_served_stale);
+            realm_origin.filter(|_| !is_redirected_by_rule && is_realm_needed);
         self.choose_credentials(
             &mut client_request,
             inbound,

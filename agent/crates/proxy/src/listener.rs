@@ -11,6 +11,7 @@
 //! waiting. `unread` notices an HTTP/2 client that reads none of its responses, and `span` has a
 //! request's tracing span.
 
+pub(crate) mod certificate;
 mod heartbeat;
 mod http1;
 mod http2;
@@ -45,10 +46,11 @@ use hyper_util::rt::TokioIo;
 use socket2::SockRef;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::{Instrument as _, Span};
 
+use self::certificate::{CertificateFiles, FIRST_BYTE_GRACE, begins_with_tls};
 use self::limits::{CONNECTION_LIMITS, CONNECTIONS_MAX};
 use self::span::InstrumentedBody;
 use self::transfers::{TransferPurpose, Transfers};
@@ -132,6 +134,8 @@ pub struct Proxy {
     pub(crate) pipeline: Pipeline,
     /// The certificate with which the listeners serve TLS, if one is configured.
     tls: Option<ServerIdentity>,
+    /// The certificate for local clients that begin with TLS, if `tls` is not set.
+    node_certificate: CertificateFiles,
     /// Performs TLS interception, if any host is configured for it.
     pub(crate) hijack: Option<TlsInterceptor>,
     /// Limits the concurrent HTTP/2 requests of all connections together. There are as many slots
@@ -167,6 +171,7 @@ impl Proxy {
                 .clone()
                 .map(ServerIdentity::for_listener)
                 .transpose()?,
+            node_certificate: CertificateFiles::new(settings.node_certificate_files.clone()),
             pipeline: Pipeline::new(settings, upstream, blobs, facts, metrics)?,
             hijack: hijack.map(TlsInterceptor::new).transpose()?,
             http2_request_slots: Arc::new(Semaphore::new(CONNECTIONS_MAX)),
@@ -310,7 +315,6 @@ impl Proxy {
         Box::pin(async move {
             // The properties that all connections of this listener share.
             let listener_inbound = Inbound {
-                is_tls: self.tls.is_some(),
                 endpoints_only: matches!(kind, ListenerKind::Endpoints),
                 is_pass_through_mode: matches!(kind, ListenerKind::PassThrough),
                 mirror_port_registry: match kind {
@@ -396,9 +400,19 @@ impl Proxy {
         // fails, a normal close would make it look complete, so the connection is *aborted*. With a
         // linger time of zero, the close sends a TCP reset, which tells the client of the failure.
         stream.on_abort(|socket| _ = socket.set_zero_linger());
+        let identity = if self.tls.is_none() && inbound.is_at_runtime_address {
+            let chosen = self.identity_if_client_chooses_tls(stream.get_ref(), stop);
+            let Ok(identity) = timeout(tls::HANDSHAKE_TIMEOUT, chosen).await else {
+                return;
+            };
+            identity
+        } else {
+            self.tls.clone()
+        };
+        inbound.is_tls = identity.is_some();
         let connection = Connection::new(client_ip, inbound, stream.activity());
         let handle = |request| self.clone().handle(request, connection.clone());
-        match &self.tls {
+        match identity {
             None => http1::serve(stream, &connection.activity, stop, handle).await,
             // Outside a tunnel, no particular server name (SNI) is expected.
             Some(identity) => match identity.accept(stream, None).await {
@@ -438,6 +452,21 @@ impl Proxy {
                 tracing::debug!(%error, "a client disconnected before its tunnel was established");
             }
         }
+    }
+
+    async fn identity_if_client_chooses_tls(
+        &self,
+        stream: &TcpStream,
+        stop: &CancellationToken,
+    ) -> Option<ServerIdentity> {
+        let is_tls = tokio::select! {
+            is_tls = begins_with_tls(stream) => is_tls,
+            () = stop.cancelled().then(|()| sleep(FIRST_BYTE_GRACE)) => false,
+        };
+        if !is_tls {
+            return None;
+        }
+        self.node_certificate.identity().await
     }
 
     /// Handles one request. Until the response's body has ended, the request's span stays open, and

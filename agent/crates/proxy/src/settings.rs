@@ -34,6 +34,9 @@ use crate::tls::{CertificatePair, TlsError};
 pub struct ProxySettings {
     /// Enables TLS on the listener. Docker sends credentials to a mirror only over TLS or loopback.
     pub tls: Option<CertificatePair>,
+    /// The files that may have the node's certificate. Without `tls`, local clients can choose
+    /// between plain HTTP and TLS with that certificate.
+    pub node_certificate_files: Vec<std::path::PathBuf>,
     /// Maps requests that have only a path, and no host, to registries.
     pub mirror: MirrorSettings,
     /// The enabled endpoints, such as `/hf` and `/pypi`.
@@ -231,6 +234,7 @@ pub fn proxy(config: &Config) -> anyhow::Result<ProxySettings> {
         listeners.map(|listener| Server::from_url(&listener.remote).and_then(api_server));
     Ok(ProxySettings {
         tls: config.proxy.tls.as_deref().map(pair),
+        node_certificate_files: config.node_certificate_files(),
         mirror: MirrorSettings {
             remote: mirror.remote.as_ref().map(ToString::to_string),
             is_remote_explicit: config.is_set_explicitly("registry_mirror.remote"),

@@ -14,7 +14,7 @@ use tokio_rustls::LazyConfigAcceptor;
 pub(super) use tokio_rustls::server::TlsStream;
 
 /// Timeout for a client's handshake, the same as for request headers.
-const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+pub(super) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The ALPN protocols that the agent offers inside an intercepted `CONNECT` tunnel, in order of
 /// preference.

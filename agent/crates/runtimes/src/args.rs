@@ -74,6 +74,14 @@ pub struct NodeConfigureArgs {
 }
 
 impl NodeConfigureArgs {
+    /// Returns whether the configuration file is on the file system that is being configured. Any
+    /// other may belong to another agent.
+    pub(crate) fn has_config_below_root(&self) -> bool {
+        let absolute = |path| std::path::absolute(path).ok();
+        let paths = absolute(&self.config).zip(absolute(&self.root));
+        paths.is_some_and(|(config, root)| config.starts_with(root))
+    }
+
     /// Returns whether `--registry '*'` is given.
     pub(super) fn selects_all_registries(&self) -> bool {
         self.registries.contains(&RegistryChoice::All)

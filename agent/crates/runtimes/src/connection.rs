@@ -178,9 +178,8 @@ enum NoTestReason {
     NoRuntime,
     /// This process is the init container of an agent's pod, and nobody can tell it which requests
     /// arrive at the agent's ports. That can happen without a fault, so it is never reported as a
-    /// problem. An agent of release 0.4.0, which does not report the requests, may still have the
-    /// ports. Or no agent runs yet, and this process cannot listen in its place, because the ports
-    /// use TLS.
+    /// problem. The previous pod's agent may lack the node's certificate. Or no agent runs yet, and
+    /// this process cannot listen in its place, because of `proxy.tls`.
     Unobservable(anyhow::Error),
     /// The runtime or the agent does not respond.
     NoResponse(anyhow::Error),

@@ -53,8 +53,14 @@ const DROP_IN_DIRS: [&str; 4] = [
     "/etc/containers/registries.rootful.conf.d",
 ];
 
-/// The drop-in that `darter node configure` writes.
-const DROP_IN: &str = "/etc/containers/registries.conf.d/10-darter.conf";
+/// The drop-in that `darter node configure` writes. It sorts first, so that the operator's entries
+/// for a registry replace it, such as one that blocks the registry.
+const DROP_IN: &str = "/etc/containers/registries.conf.d/00-darter.conf";
+/// A link to the main file, which sorts just after [`DROP_IN`]. The main file is read before all
+/// drop-ins, so its entries replace those of [`DROP_IN`] only if it is read again.
+const MAIN_FILE_LINK: &str = "/etc/containers/registries.conf.d/00-darter.reread.conf";
+/// The drop-in of the releases up to 0.5.0.
+const EARLIER_DROP_IN: &str = "/etc/containers/registries.conf.d/10-darter.conf";
 /// The directory in which CRI-O and podman look for the certificates of each registry.
 const CERTS_DIR: &str = proxy::CRIO_CERTS;
 
@@ -163,7 +169,7 @@ pub(super) fn plan(setup: &RuntimeSetup<'_>) -> anyhow::Result<RuntimePlan> {
                     } else {
                         ""
                     };
-                    let mirror = mirror_entry(setup, mirror);
+                    let mirror = mirror_entry(mirror);
                     entries.push(format!(
                     "[[registry]]\nprefix = \"{name}\"\nlocation = \"{name}\"\n{insecure}\n{mirror}"
                 ));
@@ -175,17 +181,19 @@ pub(super) fn plan(setup: &RuntimeSetup<'_>) -> anyhow::Result<RuntimePlan> {
                 Some(rule) => {
                     let via_advice = via_advice(setup, mirror, rule.hosts_in_order().first());
                     plan.notes
-                        .push(rule.instructions(&mirror_entry(setup, mirror), &via_advice));
+                        .push(rule.instructions(&mirror_entry(mirror), &via_advice));
                     plan.left_to_operator.push(host.clone());
                     return Ok(());
                 }
             }
             used_mirrors.push(mirror);
-            if let Some(cert) = setup.agent_cert_file() {
-                let path = Path::new(CERTS_DIR).join(address).join(AGENT_CERT_FILE);
-                plan.files
-                    .push(DesiredFile::wholly_owned(path, read_certificate(cert)?));
-            }
+            let pem = match setup.agent_cert_file() {
+                Some(file) => Some(read_certificate(file)?),
+                None => setup.node_certificate_pem(),
+            };
+            let path = Path::new(CERTS_DIR).join(address).join(AGENT_CERT_FILE);
+            plan.files
+                .extend(pem.map(|pem| DesiredFile::wholly_owned(path, pem)));
             Ok(())
         });
     }
@@ -196,10 +204,18 @@ pub(super) fn plan(setup: &RuntimeSetup<'_>) -> anyhow::Result<RuntimePlan> {
     plan.files.extend(signatures::plan(root, &used_mirrors)?);
     // An existing drop-in is rewritten even without entries, so that the entries from an earlier
     // `darter node configure` disappear.
-    let has_drop_in = root
-        .read(Path::new(DROP_IN))?
-        .is_some_and(|text| text.starts_with(HEADER));
-    if !entries.is_empty() || has_drop_in {
+    if is_generated(root, EARLIER_DROP_IN)? {
+        plan.files.push(DesiredFile::wholly_owned(
+            EARLIER_DROP_IN,
+            HEADER.to_owned(),
+        ));
+    }
+    if !entries.is_empty() || is_generated(root, DROP_IN)? {
+        let main_file = Path::new(MAIN_FILES[0]);
+        if root.rooted_path(main_file).exists() {
+            plan.files
+                .push(DesiredFile::symlink(MAIN_FILE_LINK.into(), main_file));
+        }
         plan.files.insert(
             0,
             DesiredFile::wholly_owned(DROP_IN, format!("{HEADER}{}", entries.join("\n"))),
@@ -220,6 +236,12 @@ pub(super) fn plan(setup: &RuntimeSetup<'_>) -> anyhow::Result<RuntimePlan> {
         );
     }
     Ok(plan)
+}
+
+/// Returns whether `darter node configure` has written the drop-in at `path`.
+fn is_generated(root: &FsRoot, path: &str) -> anyhow::Result<bool> {
+    let text = root.read(Path::new(path))?;
+    Ok(text.is_some_and(|text| text.starts_with(HEADER)))
 }
 
 /// Adds the files that make the agent CRI-O's proxy: a drop-in for CRI-O's systemd unit, and copies
@@ -260,7 +282,7 @@ fn add_proxy(setup: &RuntimeSetup<'_>, plan: &mut RuntimePlan) -> anyhow::Result
     Ok(())
 }
 
-/// Returns the registry configuration files, except [`DROP_IN`], that these clients read as root,
+/// Returns the registry configuration files, except darter's own, that these clients read as root,
 /// in the order of containers-registries.conf(5).
 fn read_config_files(root: &FsRoot) -> anyhow::Result<Vec<(PathBuf, DocumentMut)>> {
     let mut drop_ins = BTreeMap::new();
@@ -274,9 +296,13 @@ fn read_config_files(root: &FsRoot) -> anyhow::Result<Vec<(PathBuf, DocumentMut)
         .map(PathBuf::from)
         .into_iter()
         .find(|file| root.rooted_path(file).exists());
+    let mut own_files = vec![Path::new(DROP_IN), Path::new(MAIN_FILE_LINK)];
+    if is_generated(root, EARLIER_DROP_IN)? {
+        own_files.push(Path::new(EARLIER_DROP_IN));
+    }
     let other_drop_ins = drop_ins
         .into_values()
-        .filter(|file| file != Path::new(DROP_IN));
+        .filter(|file| !own_files.contains(&file.as_path()));
     let read = |file: PathBuf| {
         let document = parse_toml(&file, root.read(&file)?.as_deref())?;
         Ok((file, document))
@@ -327,18 +353,9 @@ fn missing_mirror(config: &Config, hosts: &[HostPort]) -> Problem {
     Problem::new(format!("{cause} {}", names.join(", ")), remedy)
 }
 
-/// Returns the TOML that lists the agent as a registry's mirror. Its key `insecure` lets the
-/// runtime use plain HTTP.
-fn mirror_entry(setup: &RuntimeSetup<'_>, mirror: &CrioMirror) -> String {
-    let insecure = if setup.agent_cert_file().is_none() {
-        "insecure = true\n"
-    } else {
-        ""
-    };
-    format!(
-        "[[registry.mirror]]\nlocation = \"{}\"\n{insecure}",
-        mirror.address
-    )
+/// Returns the TOML that lists the agent as a registry's mirror.
+fn mirror_entry(mirror: &CrioMirror) -> String {
+    format!("[[registry.mirror]]\nlocation = \"{}\"\n", mirror.address)
 }
 
 /// Returns the registry's first mirror, if `file` lists the agent among that registry's mirrors.
@@ -383,7 +400,7 @@ fn first_mirror_in(
     bail!(
         "{shown} already has settings for {registry}, which a second entry would override. Add \
          this there as the first mirror, and run this again:\n{}{}",
-        mirror_entry(setup, mirror),
+        mirror_entry(mirror),
         via_advice(setup, mirror, hosts_in_order.first())
     )
 }

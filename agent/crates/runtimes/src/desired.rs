@@ -19,6 +19,8 @@ pub(super) struct DesiredFile {
     pub(super) mode: u32,
     /// Whether only the owner may read the file, even if it exists with wider permissions.
     pub(super) is_secret: bool,
+    /// Whether an undo leaves the file, because the runtime needs it until it restarts.
+    pub(super) outlasts_undo: bool,
     /// Whether the file needs to be written. It is `false` until
     /// `ChangeRecord::plan_and_record_writes` has compared `text` with the existing file.
     pub(super) needs_writing: bool,
@@ -34,6 +36,7 @@ impl DesiredFile {
             is_symlink: false,
             mode: atomic_file::PUBLIC_MODE,
             is_secret: false,
+            outlasts_undo: false,
             needs_writing: false,
         }
     }

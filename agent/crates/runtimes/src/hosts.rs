@@ -128,14 +128,15 @@ impl HostsConfig {
         Ok(config)
     }
 
-    /// Removes the host at `url` from `document`. This keeps an inherited host, such as the agent
+    /// Removes hosts from `document`, by their URL. This keeps an inherited host, such as the agent
     /// in `_default`, out of the registry's own `hosts.toml`.
-    pub(super) fn remove_host(&mut self, url: &str) {
+    pub(super) fn remove_hosts(&mut self, is_removed: impl Fn(&str) -> bool) {
         let Some(hosts) = self.document.get_mut("host").and_then(Item::as_table_mut) else {
             return;
         };
-        let was_listed = hosts.remove(url).is_some();
-        if was_listed && hosts.is_empty() {
+        let count = hosts.len();
+        hosts.retain(|listed, _| !is_removed(listed));
+        if count > 0 && hosts.is_empty() {
             self.document.remove("host");
         }
     }

@@ -101,6 +101,9 @@ fn settings_of(host: &Table) -> Table {
     let settings = host.iter().filter_map(|(key, item)| {
         let mut setting = item.clone().into_value().ok()?;
         if let Some(table) = setting.as_inline_table_mut() {
+            if table.is_empty() {
+                return None;
+            }
             table.set_dotted(false);
             table.fmt();
         }

@@ -19,6 +19,7 @@ pub mod args;
 // Replacements for `print` and `print_to_stderr`, whose output the test harness captures.
 #[cfg(test)]
 mod captured;
+mod certificate;
 // Finds the outbound HTTP proxy through which the runtime reaches registries.
 mod company_proxy;
 mod connection;
@@ -74,6 +75,7 @@ use darter_config::{Config, HostPort, imported_cas};
 use args::{NodeConfigureArgs, RegistryChoice, RuntimeKind};
 #[cfg(test)]
 use captured::{print, print_to_stderr};
+use certificate::AgentCertificate;
 use names::registry_name;
 pub use problem::remove_saved_problems;
 use problem::{PROBLEMS_FILE, Problem};
@@ -85,16 +87,30 @@ use setup::{RuntimePlan, RuntimeSetup};
 
 /// Printed when containerd's files have changed and its connection to the agent has been tested.
 /// This command does not apply the tip itself, because that needs a restart of containerd.
-const UNPACKING_TIP: &str = "Tip: igzip and containerd's max_concurrent_unpacks shorten pulls \
-    further. See \"Faster unpacking\" in docs/runtimes.md.";
+const UNPACKING_TIP: &str =
+    "Tip: igzip shortens pulls further. See \"Faster unpacking\" in docs/runtimes.md.";
 
 impl<'a> RuntimeSetup<'a> {
-    fn new(args: &'a NodeConfigureArgs, config: Config) -> anyhow::Result<Self> {
+    fn on_host(args: &'a NodeConfigureArgs, config: Config) -> anyhow::Result<Self> {
+        Self::new(args, config, false)
+    }
+
+    fn in_pod(args: &'a NodeConfigureArgs, config: Config) -> anyhow::Result<Self> {
+        Self::new(args, config, true)
+    }
+
+    fn new(args: &'a NodeConfigureArgs, config: Config, is_in_pod: bool) -> anyhow::Result<Self> {
         let root = FsRoot::new(&args.root);
+        // docker speaks TLS with the registry's name, inside its tunnel through the agent.
+        let needs_certificate = config.proxy.tls.is_none() && args.runtime != RuntimeKind::Docker;
+        let certificate = needs_certificate
+            .then(|| AgentCertificate::load_or_generate(args, &config, is_in_pod))
+            .transpose()?;
         let mut setup = Self {
             args,
             includes_unnamed_registries: false,
-            is_in_pod: false,
+            is_in_pod,
+            certificate,
             containerd_version: None,
             change_record: ChangeRecord::load(&root, args.runtime)?,
             host_fs: root,
@@ -164,12 +180,10 @@ fn undo(args: &NodeConfigureArgs, config: Option<&Config>) -> anyhow::Result<()>
 /// outside that file system may belong to another agent, which must not get the CAs. The path is
 /// then in the cache directory below `--root`.
 ///
-/// Returns `None` if the working directory is unknown, or if the cache directory is needed and
-/// `config` is `None`.
+/// Returns `None` if the cache directory is needed and `config` is `None`.
 fn imported_ca_file(args: &NodeConfigureArgs, config: Option<&Config>) -> Option<PathBuf> {
     let root = FsRoot::new(&args.root);
-    let absolute = |path| std::path::absolute(path).ok();
-    if absolute(&args.config)?.starts_with(absolute(&args.root)?) {
+    if args.has_config_below_root() {
         return Some(args.config.with_file_name(imported_cas::FILE_NAME));
     }
     Some(
@@ -181,8 +195,8 @@ fn imported_ca_file(args: &NodeConfigureArgs, config: Option<&Config>) -> Option
 /// Makes the runtime pull through the agent, in the four steps of this crate's overview.
 async fn connect_runtime(args: &NodeConfigureArgs, config: Config) -> anyhow::Result<()> {
     let cas_file =
-        imported_ca_file(args, Some(&config)).context("the working directory is unknown")?;
-    let mut setup = RuntimeSetup::new(args, config)?;
+        imported_ca_file(args, Some(&config)).context("the cache directory is unknown")?;
+    let mut setup = RuntimeSetup::on_host(args, config)?;
     if args.pull.is_some() && !setup.host_fs.is_own_root() {
         bail!("--pull uses this host's runtime, so it cannot be combined with --root");
     }
@@ -261,6 +275,12 @@ async fn connect_runtime(args: &NodeConfigureArgs, config: Config) -> anyhow::Re
             plan.notes
                 .extend(non_registries.into_iter().map(|(_, note)| note));
         }
+    }
+    setup.save_certificate(&plan)?;
+    if changes_runtime_files && !args.force {
+        probe::check_certificate(&setup)
+            .await
+            .context("the probe failed, so the runtime was left unchanged")?;
     }
     let file_outcomes = write_files(&setup, &mut plan, record)?;
     for note in notes.iter().chain(&plan.notes) {
@@ -411,6 +431,7 @@ fn report_lines(
         *outcome == "unchanged"
             || path.starts_with(docker::CERTS_DIR)
             || path.ends_with(hosts::AGENT_CERT_FILE)
+            || path.ends_with(certificate::COPY_FILE)
     });
     if needs_no_new_restart && let Some(how) = instructions.strip_prefix(restart::NEXT_STEP_PREFIX)
     {

@@ -142,7 +142,7 @@ mod tests {
         let config = root.path().join("agent.yaml");
         fs::write(
             &config,
-            format!("cache: {{dir: {}}}", root.path().display()),
+            format!("cache: {{dir: {}/cache}}", root.path().display()),
         )?;
         for crio_only in [true, false] {
             let args = ContainerdArgs {

@@ -12,13 +12,14 @@ use darter_common::image::manifest_accept_header;
 use darter_common::readable::sanitized;
 use darter_common::terminal::print_to_stderr;
 use darter_config::host::local_address;
-use darter_config::{Config, HostPort, TlsIdentity};
+use darter_config::{Config, HostPort, NODE_CERTIFICATE_FILE, TlsIdentity};
 use darter_tools::admin_client::AdminArgs;
 use darter_tools::client::RegistryClient;
 use http::header::ACCEPT;
 use http::{HeaderMap, HeaderValue, Method, StatusCode};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep, timeout};
+use tokio_rustls::TlsConnector;
 
 use super::args::{RegistryChoice, RuntimeKind};
 use super::crio;
@@ -144,6 +145,28 @@ pub(super) async fn run(
             bail!("{image} requires credentials; --probe needs a public image")
         }
         status => bail!("{image}: the manifest request returned {status} through the agent"),
+    }
+}
+
+/// Checks that the running agent presents the node's certificate, if the runtime is to expect it.
+pub(super) async fn check_certificate(setup: &RuntimeSetup<'_>) -> anyhow::Result<()> {
+    let Some(node) = &setup.certificate else {
+        return Ok(());
+    };
+    let mut roots = rustls::RootCertStore::empty();
+    roots.add(node.certificate.der().clone())?;
+    let connector = TlsConnector::from(client_config(roots)?);
+    let address = setup.proxy_address();
+    let handshake = async {
+        let stream = TcpStream::connect(address).await?;
+        connector.connect(address.ip().into(), stream).await
+    };
+    match timeout(CONNECT_TIMEOUT, handshake).await {
+        Ok(Ok(_)) => Ok(()),
+        _ => bail!(
+            "the agent at {address} does not present this node's certificate. It must be of this \
+             release, and able to read {NODE_CERTIFICATE_FILE} in its cache directory"
+        ),
     }
 }
 
@@ -285,6 +308,10 @@ fn tls_config(
     );
     let imported = config.imported_cas.by_server().into_iter();
     roots.add_parsable_certificates(imported.flat_map(|(_, cas)| cas));
+    client_config(roots)
+}
+
+fn client_config(roots: rustls::RootCertStore) -> anyhow::Result<Arc<rustls::ClientConfig>> {
     let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
     let builder =
         rustls::ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();

@@ -1,7 +1,6 @@
 //! The reasons why a node's pulls bypass its agent. The agent cannot see the runtime's files, so
 //! `darter node configure` saves the reasons in the cache directory, where the agent's health
-//! checks read them. Agents of release 0.4.0 read the same file, and ignore each problem's field
-//! `condition`.
+//! checks read them.
 //!
 //! A registry is *connected* if the runtime pulls its images through the agent. *The test* is the
 //! connection test in `crate::connection`. It makes the runtime request an image, and checks that

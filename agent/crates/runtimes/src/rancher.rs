@@ -146,7 +146,12 @@ pub(super) fn plan(
                 check_no_embedded_mirror(&hosts)?;
             }
             if let Some(file) = plan_hosts_file(setup, kind, &yaml_settings, host)? {
+                let copy = file
+                    .path
+                    .parent()
+                    .and_then(|dir| setup.certificate_copy(dir));
                 plan.files.push(file);
+                plan.files.extend(copy);
                 return Ok(());
             }
             let changed_text = with_agent(setup, kind, &text, host, plan)?;
@@ -176,10 +181,19 @@ pub(super) fn plan(
     );
     // The module `connection` later tests whether containerd pulls through the agent. The problem
     // is reported only for those registries in `not_in_effect` that fail that test.
+    if !not_in_effect.is_empty() {
+        plan.notes.push(problem.to_string());
+    }
     plan.likely_test_failure_causes
         .push(LikelyCause::for_registries(&not_in_effect, problem));
+    let copy = path.parent().and_then(|dir| setup.certificate_copy(dir));
     plan.files
         .push(DesiredFile::partly_owned(path, text, PUBLIC_MODE));
+    // The generated files name the certificate until the distribution restarts.
+    plan.files.extend(copy.map(|copy| DesiredFile {
+        outlasts_undo: true,
+        ..copy
+    }));
     Ok(plan)
 }
 
@@ -193,21 +207,8 @@ fn with_agent(
     plan: &mut RuntimePlan,
 ) -> anyhow::Result<String> {
     let path = &registries_yaml_path(kind);
-    let agent_url = setup.agent_url();
-    if let Some(cert) = setup.agent_cert_file() {
-        let agent_address = setup.proxy_address();
-        let cert = cert.display();
-        let ca_file =
-            &parse_yaml(path, text)?["configs"][agent_address.to_string()]["tls"]["ca_file"];
-        if ca_file.is_null() {
-            bail!(
-                "the agent serves TLS (proxy.tls), for which {} needs its certificate. Add this \
-                 there, and run this again:\nconfigs:\n  \"{agent_address}\":\n    tls: \
-                 {{ca_file: \"{cert}\"}}",
-                path.display()
-            );
-        }
-    }
+    let agent_url = setup.mirror_url();
+    let text = &with_certificate(setup, path, text)?;
     let settings = parse_yaml(path, text)?;
     let name = registry_name(host);
     let mirrors = mapping(path, settings.get("mirrors"))?;
@@ -263,7 +264,8 @@ fn with_agent(
     let mut entry = effective_entry;
     entry.insert("endpoint".to_owned(), json!(endpoints));
     let changed_text = if registry_entry.is_empty() {
-        with_mirrors_entry(text, &name, &entry)
+        let render = |indent: &str| render_entry(indent, &name, &entry);
+        Some(with_entry(text, "mirrors", &name, render))
     } else {
         with_endpoints(text, &name, &agent_url, &later_endpoints)
     };
@@ -283,6 +285,34 @@ fn with_agent(
                 path.display()
             )
         })
+}
+
+/// Returns the `text` of `registries.yaml`, at `path`, with the agent's certificate in `configs`.
+fn with_certificate(setup: &RuntimeSetup<'_>, path: &Path, text: &str) -> anyhow::Result<String> {
+    let address = setup.proxy_address().to_string();
+    let settings = parse_yaml(path, text)?;
+    if !settings["configs"][&address]["tls"]["ca_file"].is_null() {
+        return Ok(text.to_owned());
+    }
+    let cert = path.with_file_name("").join(setup.trusted_cert_path());
+    let render = |indent: &str| {
+        let cert = cert.display();
+        format!("{indent}\"{address}\":\n{indent}  tls: {{ca_file: \"{cert}\"}}\n")
+    };
+    let mut intended = mapping(path, Some(&settings))?;
+    let mut configs = mapping(path, settings.get("configs"))?;
+    configs.insert(address.clone(), json!({"tls": {"ca_file": cert}}));
+    intended.insert("configs".to_owned(), configs.into());
+    let changed = with_entry(text, "configs", &address, render);
+    if parse_yaml(path, &changed).ok() != Some(intended.into()) {
+        bail!(
+            "{} cannot be edited automatically. Add this there by hand, and run this \
+             again:\nconfigs:\n{}",
+            path.display(),
+            render("  ")
+        );
+    }
+    Ok(changed)
 }
 
 fn is_agent_endpoint(url: &str, agent_url: &str) -> bool {
@@ -318,7 +348,7 @@ fn may_contact_registry(
 fn is_in_effect(setup: &RuntimeSetup<'_>, kind: ContainerdFlavour, host: &HostPort) -> bool {
     let root = &setup.host_fs;
     let folder = generated_folder(kind);
-    let agent_url = setup.agent_url();
+    let agent_url = setup.mirror_url();
     let hosts = generated_settings(setup, kind, host);
     let config = root.read(&folder.join("config.toml")).ok().flatten();
     hosts.is_ok_and(|hosts| hosts.document.to_string().contains(&agent_url))
@@ -353,12 +383,12 @@ fn plan_hosts_file(
     let mut document = DocumentMut::new();
     document.insert("server", value(server_url(host, &setup.config)));
     let upstream_host = upstream::find(setup, &path, &document, host)?;
-    let agent = agent_entry(&upstream_host, setup.agent_cert_file());
+    let agent = agent_entry(&upstream_host, setup.trusted_cert_path());
     let mut hosts = Table::new();
     hosts.set_implicit(true);
-    hosts.insert(&setup.agent_url(), Item::Table(agent));
+    hosts.insert(&setup.mirror_url(), Item::Table(agent));
     document.insert("host", Item::Table(hosts));
-    last_resort::append(&mut document, &setup.agent_url());
+    last_resort::append(&mut document, &setup.mirror_url());
     let file = DesiredFile::wholly_owned(path, document.to_string());
     let may_write = setup.change_record.check_may_write(&setup.host_fs, &file);
     Ok(may_write.is_ok().then_some(file))
@@ -370,8 +400,9 @@ fn mapping(path: &Path, value: Option<&Value>) -> anyhow::Result<Map<String, Val
     match value {
         None | Some(Value::Null) => Ok(Map::new()),
         Some(Value::Object(map)) => Ok(map.clone()),
-        Some(other) => bail!(
-            "{} has {other} where a mapping is expected: fix that first",
+        Some(_) => bail!(
+            "{} needs mappings at its top, under `mirrors` and `configs`, and for each registry \
+             there: fix that first",
             path.display()
         ),
     }
@@ -428,38 +459,36 @@ fn render_entry(indent: &str, name: &str, entry: &Map<String, Value>) -> String 
     lines
 }
 
-/// Returns `text` with `entry` for the registry `name` at the start of `mirrors`.
-fn with_mirrors_entry(text: &str, name: &str, entry: &Map<String, Value>) -> Option<String> {
+/// Returns `text` with an entry for `name` at the start of the top-level key `section`. `render`
+/// returns the entry's lines for an indentation.
+fn with_entry(text: &str, section: &str, name: &str, render: impl Fn(&str) -> String) -> String {
     let mut lines: Vec<&str> = text.split_inclusive('\n').collect();
-    let Some(mirrors_index) = lines.iter().position(|line| line.starts_with("mirrors:")) else {
+    let heading = format!("{section}:");
+    let Some(heading_index) = lines.iter().position(|line| line.starts_with(&heading)) else {
         let end = if text.is_empty() || text.ends_with('\n') {
             ""
         } else {
             "\n"
         };
-        return Some(format!(
-            "{text}{end}mirrors:\n{}",
-            render_entry("  ", name, entry)
-        ));
+        return format!("{text}{end}{heading}\n{}", render("  "));
     };
     let first_entry_line = lines
         .iter()
-        .skip(mirrors_index + 1)
+        .skip(heading_index + 1)
         .find(|line| has_content(line));
     let indent = match first_entry_line.map_or("", |line| indentation(line)) {
         "" => "  ",
         indent => indent,
     };
-    let added = render_entry(indent, name, entry);
-    // The registry's key may exist already, without any settings. It is removed, so that it does
-    // not appear twice.
-    let section = lines.iter().skip(mirrors_index + 1);
-    let mut section = section.take_while(|line| line.starts_with(' ') || !has_content(line));
-    if let Some(offset) = section.position(|line| is_key(line, name)) {
-        lines.remove(mirrors_index + 1 + offset);
+    let added = render(indent);
+    // The key may exist already, without any settings. It must not appear twice.
+    let entries = lines.iter().skip(heading_index + 1);
+    let mut entries = entries.take_while(|line| line.starts_with(' ') || !has_content(line));
+    if let Some(offset) = entries.position(|line| is_key(line, name)) {
+        lines.remove(heading_index + 1 + offset);
     }
-    lines.insert(mirrors_index + 1, &added);
-    Some(lines.concat())
+    lines.insert(heading_index + 1, &added);
+    lines.concat()
 }
 
 /// Returns `text` with the operator's endpoints of the registry `name` between `agent_url` and

@@ -17,6 +17,7 @@ use darter_tools::atomic_file;
 use serde::{Deserialize, Serialize};
 
 use super::args::{RuntimeKind, command_line_name};
+use super::certificate::COPY_FILE;
 use super::desired::DesiredFile;
 use super::root::FsRoot;
 
@@ -93,7 +94,8 @@ impl ChangeRecord {
                 command_line_name(&runtime)
             );
         }
-        serde_json::from_value(record).with_context(corrupt)
+        // The parser's error may quote a value, which can be a file with a password.
+        serde_json::from_value(record).ok().with_context(corrupt)
     }
 
     /// Returns whether this record has ever been saved to disk, or has an entry that is yet to be
@@ -169,7 +171,7 @@ impl ChangeRecord {
         for file in files {
             let current = self.check_may_write(root, file)?;
             file.needs_writing = current.as_deref() != Some(&file.text);
-            if !file.needs_writing {
+            if !file.needs_writing || file.outlasts_undo {
                 continue;
             }
             let earlier_entry = self.files.iter_mut().find(|entry| entry.path == file.path);
@@ -224,7 +226,10 @@ impl ChangeRecord {
             // that still has an earlier run's contents counts as edited.
             self.save(root, runtime)?;
         }
-        for file in files.iter().filter(|file| file.needs_writing) {
+        let mut changed: Vec<_> = files.iter().filter(|file| file.needs_writing).collect();
+        // containerd fails its pulls while a certificate that its settings name is missing.
+        changed.sort_by_key(|file| !file.path.ends_with(COPY_FILE));
+        for file in changed {
             let created = root.create_dirs(file.path.parent().unwrap_or(Path::new("/")))?;
             if !created.is_empty() {
                 self.folders.extend(created);
@@ -343,7 +348,19 @@ fn restore(
         record_path(runtime).display()
     );
     let has_edited = !record.files.is_empty();
+    // An edited `hosts.toml` still names the certificate beside it.
+    let is_needed = |entry: &FileRecord| {
+        let mut edited = record.files.iter();
+        entry.path.ends_with(COPY_FILE)
+            && edited.any(|other| other.path.parent() == entry.path.parent())
+    };
+    let needed: Vec<_> = outcomes
+        .extract_if(.., |(entry, _)| is_needed(entry))
+        .map(|(entry, _)| entry)
+        .collect();
+    record.files.extend(needed);
     record.files.extend(kept_entries);
+    outcomes.sort_by_key(|(entry, _)| entry.path.ends_with(COPY_FILE));
     if has_edited && !may_be_partial {
         bail!("nothing was undone, because these files {message_end}");
     }

@@ -13,15 +13,17 @@ use darter_common::runtime::Runtime;
 use darter_common::terminal::print_to_stderr;
 use darter_config::host::local_address;
 use darter_config::{Config, HostPort};
+use darter_tools::atomic_file::PUBLIC_MODE;
 
 use super::args::{NodeConfigureArgs, RuntimeKind};
+use super::certificate::{AgentCertificate, COPY_FILE};
 use super::desired::DesiredFile;
 use super::names::same_registry;
 use super::problem::{Condition, LikelyCause, Problem};
 use super::record::ChangeRecord;
 use super::root::FsRoot;
 use super::running::ContainerdVersion;
-use super::tls::RuntimeTls;
+use super::tls::{self, RuntimeTls};
 use super::unit::drop_in_path;
 use super::{args, problem};
 
@@ -158,6 +160,8 @@ pub(super) struct RuntimeSetup<'a> {
     pub(super) includes_unnamed_registries: bool,
     /// Whether this is the Helm chart's init container, which runs before its agent starts.
     pub(super) is_in_pod: bool,
+    /// The node's certificate. It is `None` for docker, and with `proxy.tls`.
+    pub(super) certificate: Option<AgentCertificate>,
     /// The version of the running containerd, if it is known.
     pub(super) containerd_version: Option<ContainerdVersion>,
 }
@@ -275,7 +279,7 @@ impl RuntimeSetup<'_> {
         local_address(self.config.proxy.listen)
     }
 
-    /// Returns the certificate of the agent's port for clients, if it serves TLS.
+    /// Returns the certificate in `proxy.tls`, with which the agent serves only TLS.
     pub(super) fn agent_cert_file(&self) -> Option<&Path> {
         self.config
             .proxy
@@ -284,7 +288,39 @@ impl RuntimeSetup<'_> {
             .map(|identity| identity.cert_file.as_path())
     }
 
-    /// Returns the URL of the agent's port for clients, as the runtime's files spell it.
+    /// Returns the node's certificate as PEM, without its key.
+    pub(super) fn node_certificate_pem(&self) -> Option<String> {
+        Some(tls::pem(self.certificate.as_ref()?.certificate.der()))
+    }
+
+    /// Saves the node's certificate for the agent, unless `plan` has no files that could name it.
+    pub(super) fn save_certificate(&self, plan: &RuntimePlan) -> anyhow::Result<()> {
+        match &self.certificate {
+            Some(certificate) if !plan.files.is_empty() => certificate.save(),
+            _ => Ok(()),
+        }
+    }
+
+    /// Returns the certificate that containerd must trust. A relative path begins at the directory
+    /// of the settings that name it.
+    pub(super) fn trusted_cert_path(&self) -> &Path {
+        self.agent_cert_file().unwrap_or(Path::new(COPY_FILE))
+    }
+
+    /// Returns the copy of the node's certificate for the settings in `folder`. It lies beside
+    /// them, and so is lost only with them. containerd fails every pull if it is missing.
+    pub(super) fn certificate_copy(&self, folder: &Path) -> Option<DesiredFile> {
+        let pem = self.node_certificate_pem()?;
+        let path = folder.join(COPY_FILE);
+        Some(DesiredFile::partly_owned(path, pem, PUBLIC_MODE))
+    }
+
+    /// Returns the URL of the agent as a mirror, in the files that this command writes.
+    pub(super) fn mirror_url(&self) -> String {
+        format!("https://{}", self.proxy_address())
+    }
+
+    /// Returns the URL of the agent as a proxy, and in settings that the operator writes by hand.
     pub(super) fn agent_url(&self) -> String {
         let scheme = if self.agent_cert_file().is_some() {
             "https"

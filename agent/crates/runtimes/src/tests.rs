@@ -8,12 +8,14 @@ use std::os::unix::fs::PermissionsExt;
 use proptest::prelude::*;
 use tempfile::TempDir;
 
+use super::certificate::COPY_FILE;
 use super::names::registry_name;
 use super::*;
 use args::ContainerdFlavour;
 use darter_config::HostPort;
 
 mod blobs;
+mod certificate;
 mod connection;
 mod containerd;
 mod crio;
@@ -36,15 +38,22 @@ const OTHERS: &str = "# ours\nserver = \"https://registry.example.org\"\n\n# fir
      [host.\"https://a.example\"]\n  capabilities = [\"pull\"] # only\n  \
      [host.\"https://a.example\".header]\n    x-token = \"secret\"\n";
 
-const AGENT: &str = "http://127.0.0.1:65001";
+const AGENT: &str = "https://127.0.0.1:65001";
 
-/// Returns the `hosts.toml` for a registry that had none.
+/// The agent in settings that the operator writes by hand.
+const PLAIN_AGENT: &str = "http://127.0.0.1:65001";
+
+/// Returns the `hosts.toml` for a registry that had none. It is the shipped example with
+/// the agent's certificate.
 fn new_hosts_file(server: &str) -> String {
-    include_str!("../../../../deploy/node/containerd/hosts.toml")
-        .lines()
-        .filter(|line| !line.starts_with('#'))
-        .map(|line| line.replace("https://registry.example.org", server) + "\n")
-        .collect()
+    let example = include_str!("../../../../deploy/node/containerd/hosts.toml");
+    let lines = example.lines().filter(|line| !line.starts_with('#'));
+    let tables = Vec::from_iter(lines).join("\n");
+    let with_tls = |table: &str| match table.split_once(PLAIN_AGENT) {
+        Some((start, end)) => format!("{start}{AGENT}{end}\nca = \"{COPY_FILE}\"\n"),
+        None => table.replace("https://registry.example.org", server) + "\n",
+    };
+    Vec::from_iter(tables.split("\n\n").map(with_tls)).join("\n")
 }
 
 struct NodeFixture {
@@ -67,6 +76,13 @@ impl NodeFixture {
 
     fn read(&self, path: &str) -> String {
         fs::read_to_string(self.root.rooted_path(Path::new(path))).unwrap()
+    }
+
+    /// Returns the agent's cache directory, which is `/cache` on the node.
+    fn cache(&self) -> PathBuf {
+        let cache = self.folder.path().join("cache");
+        fs::create_dir_all(&cache).unwrap();
+        cache
     }
 
     fn args(&self, runtime: RuntimeKind) -> NodeConfigureArgs {
@@ -104,9 +120,15 @@ impl NodeFixture {
         )
     }
 
+    /// Plans the files, apart from the copies of the node's certificate, which `certificate` tests.
     fn plan_with(&self, yaml: &str, args: &NodeConfigureArgs) -> anyhow::Result<RuntimePlan> {
         let config = Config::parse("f", yaml, std::iter::empty()).unwrap();
-        super::plan(&RuntimeSetup::new(args, config)?)?.fail_if_any_registry_refused()
+        let setup = RuntimeSetup::on_host(args, config)?;
+        let mut plan = super::plan(&setup)?.fail_if_any_registry_refused()?;
+        let certificate = setup.node_certificate_pem();
+        plan.files
+            .retain(|file| Some(&file.text) != certificate.as_ref());
+        Ok(plan)
     }
 
     /// Applies a plan and returns the outcome for each file.
@@ -140,13 +162,17 @@ impl NodeFixture {
             .collect())
     }
 
-    /// Returns every directory, and every file with its contents and permissions.
+    /// Returns every directory, and every file with its contents and permissions. It leaves out the
+    /// node's key, which outlasts an undo.
     fn everything(&self) -> BTreeMap<PathBuf, (Option<Vec<u8>>, u32)> {
         let mut found = BTreeMap::new();
         let mut folders = vec![self.folder.path().to_owned()];
         while let Some(folder) = folders.pop() {
             for entry in fs::read_dir(folder).unwrap() {
                 let path = entry.unwrap().path();
+                if path.ends_with(darter_config::NODE_CERTIFICATE_FILE) {
+                    continue;
+                }
                 let mode = fs::metadata(&path).unwrap().permissions().mode();
                 found.insert(path.clone(), (fs::read(&path).ok(), mode));
                 if path.is_dir() {
@@ -189,7 +215,7 @@ fn assert_refused<T: std::fmt::Debug>(result: anyhow::Result<T>, contains: &str)
 
 #[test]
 fn foreign_or_edited_files_are_not_touched() {
-    let path = "/etc/containers/registries.conf.d/10-darter.conf";
+    let path = "/etc/containers/registries.conf.d/00-darter.conf";
     let stage = NodeFixture::new();
     stage.write(path, "unqualified-search-registries = []\n");
     assert_refused(
@@ -290,7 +316,7 @@ fn options_go_with_their_runtime() {
 }
 
 /// The output for the shipped configuration matches the examples in `deploy/node`, apart from
-/// comments.
+/// comments and the node's certificate.
 #[test]
 fn the_shipped_examples_match_the_output() {
     let agent = include_str!("../../../../deploy/node/agent.yaml");
@@ -300,8 +326,10 @@ fn the_shipped_examples_match_the_output() {
         let lines = text
             .lines()
             .map(|line| line.split('#').next().unwrap().trim())
-            .filter(|line| !line.is_empty());
-        lines.map(str::to_owned).collect::<Vec<_>>()
+            .filter(|line| {
+                !line.is_empty() && !line.starts_with("ca ") && *line != "insecure = true"
+            });
+        Vec::from_iter(lines.map(|line| line.replace(AGENT, PLAIN_AGENT)))
     };
     let stage = NodeFixture::new();
     let yaml = format!(
@@ -319,7 +347,7 @@ fn the_shipped_examples_match_the_output() {
         ),
         (
             RuntimeKind::Crio,
-            include_str!("../../../../deploy/node/crio/10-darter.conf"),
+            include_str!("../../../../deploy/node/crio/00-darter.conf"),
         ),
     ] {
         let plan = stage.plan(runtime, &yaml, &[]).unwrap();

@@ -281,7 +281,7 @@ fn agent_settings<'a>(
         .filter_map(move |(host, registry)| (api_server(host)? == *wanted).then_some(registry))
 }
 
-fn pem(certificate: &[u8]) -> String {
+pub(super) fn pem(certificate: &[u8]) -> String {
     let text = STANDARD.encode(certificate);
     format!("-----BEGIN CERTIFICATE-----\n{text}\n-----END CERTIFICATE-----\n")
 }

@@ -96,8 +96,7 @@ async fn write_and_test(
     config: Config,
     problems: &mut Vec<Problem>,
 ) -> anyhow::Result<Written> {
-    let mut setup = RuntimeSetup::new(args, config)?;
-    setup.is_in_pod = true;
+    let mut setup = RuntimeSetup::in_pod(args, config)?;
     setup.query_runtime_version().await;
     // The plan is made as if the recorded changes of earlier runs had been undone, so that the plan
     // has no files for a registry that the agent's configuration no longer names. `setup.host_fs`
@@ -140,6 +139,7 @@ async fn write_and_test(
     let cas_file = setup.config.cache.dir.join(imported_cas::FILE_NAME);
     tls::import_cas(&cas_file, args.runtime, cas, &mut lines);
 
+    setup.save_certificate(&plan)?;
     lines.extend(undo_unwanted(&root, args.runtime, &plan.files));
     let mut record = ChangeRecord::load(&root, args.runtime)?;
     record.plan_and_record_writes(&root, &mut plan.files)?;

@@ -152,9 +152,13 @@ pub(super) fn find(
     Err(Problem::new(cause, remedy).into())
 }
 
-/// Returns whether a host's URL in a `hosts.toml` names the agent. The URL may end in `/v2`.
+/// Returns whether a host's URL in a `hosts.toml` names the agent, with or without TLS.
 pub(super) fn is_agent(url: &str, agent_url: &str) -> bool {
-    url.trim_end_matches('/').trim_end_matches("/v2") == agent_url
+    fn address(url: &str) -> &str {
+        let address = url.split_once("://").map_or(url, |(_, rest)| rest);
+        address.trim_end_matches('/').trim_end_matches("/v2")
+    }
+    address(url) == address(agent_url)
 }
 
 /// Returns the URL of the first host that containerd would ask for pulls before the agent at
@@ -237,8 +241,8 @@ fn is_same_base_url(a: &Uri, b: &Uri) -> bool {
 }
 
 /// Returns the agent's entry for a `hosts.toml`. `tls_cert` is the file with the certificate that
-/// containerd must trust, if the agent's port has TLS.
-pub(super) fn agent_entry(upstream: &UpstreamHost, tls_cert: Option<&Path>) -> Table {
+/// containerd must trust.
+pub(super) fn agent_entry(upstream: &UpstreamHost, tls_cert: &Path) -> Table {
     let mut entry = Table::new();
     entry.insert(
         "capabilities",
@@ -250,9 +254,7 @@ pub(super) fn agent_entry(upstream: &UpstreamHost, tls_cert: Option<&Path>) -> T
                 .collect::<toml_edit::Array>(),
         ),
     );
-    if let Some(cert) = tls_cert {
-        entry.insert("ca", value(cert.display().to_string()));
-    }
+    entry.insert("ca", value(tls_cert.display().to_string()));
     if let Some(headers) = &upstream.headers {
         entry.insert("header", value(headers.clone()));
     }

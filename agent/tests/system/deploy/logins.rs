@@ -53,7 +53,7 @@ async fn the_login_of_a_node_opens_only_its_own_requests() {
         assert_eq!(text(&cache.path().join("node-problems.json")), "[]");
         let hosts = text(&etc.join(format!("certs.d/{registry}/hosts.toml")));
         let hosts: toml_edit::DocumentMut = hosts.parse().unwrap();
-        let header = hosts["host"]["http://127.0.0.1:65001"]["header"]["Authorization"].as_str();
+        let header = hosts["host"]["https://127.0.0.1:65001"]["header"]["Authorization"].as_str();
 
         let way = stage.mirror(0);
         let layer = &stage.image.layers()[0];

@@ -103,10 +103,9 @@ impl<'a> CloudNodes<'a> {
             "endpoints": {"hf": registry.url(), "pypi": null},
         });
         let mut cluster = LabCluster::install(world, &self.hosts, registry, &extra).await?;
-        let mirror = Contestant::Darter.server(registry.name);
         for (agent, containerd) in cluster.agents.iter().zip(&self.containerds) {
             agent.configure("cache", &containerd.cache_beside(RuntimeStore::Shared))?;
-            containerd.route(registry, &mirror, None)?;
+            containerd.connect(agent, registry.name).await?;
         }
         // An agent that starts before its seed would wait for its next attempt to join.
         let (seed, others) = cluster.agents.split_at_mut(1);

@@ -11,6 +11,7 @@ use serde_json::{Value, json};
 
 use super::sandbox::{Sandbox, serve_until};
 use crate::bench::args::RuntimeStore;
+use crate::lab::agent::LabAgent;
 use crate::lab::client::start_argument;
 use crate::lab::cri;
 use crate::lab::netns::Host;
@@ -29,6 +30,8 @@ const SOCKET: &str = "/run/containerd/containerd.sock";
 const BLOBS: &str = "/var/lib/containerd/io.containerd.content.v1.content/blobs";
 
 const SNAPSHOTS: &str = "/var/lib/containerd/io.containerd.snapshotter.v1.overlayfs/snapshots";
+
+const CACHE: &str = "/var/lib/darter";
 
 const CA: &str = "/run/config/ca.crt";
 
@@ -143,7 +146,7 @@ impl NodeContainerd {
     /// Returns the settings of an agent's cache on the same disk.
     pub(crate) fn cache_beside(&self, store: RuntimeStore) -> Value {
         let blobs = (store != RuntimeStore::Closed).then(|| self.sandbox.outside(BLOBS));
-        json!({"dir": self.sandbox.outside("/var/lib/darter"), "runtime_blobs": blobs})
+        json!({"dir": self.sandbox.outside(CACHE), "runtime_blobs": blobs})
     }
 
     /// Returns whether containerd's store has a blob.
@@ -170,6 +173,21 @@ impl NodeContainerd {
         }
         self.sandbox
             .write(&format!("{HOSTS}/{}/hosts.toml", registry.name), &hosts)
+    }
+
+    /// Has the agent's own program write the files for `registry`, as the chart's init container
+    /// does.
+    pub(crate) async fn connect(&self, agent: &LabAgent, registry: &str) -> Result<()> {
+        let config = fs::read_to_string(self.sandbox.outside(CONFIG))?;
+        self.sandbox.write("/etc/containerd/config.toml", &config)?;
+        self.sandbox.create(&[CACHE])?;
+        let configure = agent.host.run(&agent.darter).args(["node", "configure"]);
+        let configure = configure
+            .args(["--runtime", "containerd", "--containerd", "system"])
+            .args(["--registry", registry, "--force", "--no-runtime-blobs"])
+            .args([Path::new("--config"), &agent.config])
+            .args([Path::new("--root"), &self.sandbox.outside("/")]);
+        configure.output().await.map(drop)
     }
 
     /// Builds a client that has containerd pull the image `name`, at `at` or immediately.

@@ -26,7 +26,7 @@ const FALLBACK_LATER_MAX: Duration = Duration::from_secs(5);
 const FOR_ALL: &str = "h1";
 
 /// The shipped example, which names another registry.
-const SHIPPED: &str = include_str!("../../../../deploy/node/crio/10-darter.conf");
+const SHIPPED: &str = include_str!("../../../../deploy/node/crio/00-darter.conf");
 
 /// A stage whose hosts each have their own /etc with the operator's existing files.
 struct RuntimeNodes {
@@ -143,7 +143,7 @@ pub(super) async fn containerd(world: &mut World) -> Result<String> {
             nodes.stage.registry.name
         ))?;
         ensure!(
-            hosts.contains(kept) && hosts.contains(PROXY),
+            hosts.contains(kept) && hosts.contains(PROXY.trim_start_matches("http")),
             "hosts.toml lost something: {hosts}"
         );
     }

@@ -63,7 +63,7 @@ pub(crate) struct Inbound {
     /// Whether the client is on this host, and has connected to the address that `darter node
     /// configure` gives a runtime: loopback, or the one IP address to which the listener is bound.
     pub(crate) is_at_runtime_address: bool,
-    /// Whether the listener has TLS. A browser then accepts only the host names in the listener's
+    /// Whether the connection has TLS. A browser then accepts only the host names in the listener's
     /// certificate, which prevents DNS rebinding.
     pub(crate) is_tls: bool,
     /// The address that the client has connected to.

@@ -118,6 +118,9 @@ async fn replacement_realm(request: &RegistryRequest<'_>, headers: &HeaderMap) -
     if is_downgrade || is_already_at_agent {
         return None;
     }
+    if request.client_request.may_trust_any_realm() {
+        return Some(replacement);
+    }
     // In an outage, the agent would not recognise a token that the client has fetched directly. So
     // a challenge that the agent itself sends in an outage names the agent's realm without a probe,
     // if any agent has reached the registry's realm.

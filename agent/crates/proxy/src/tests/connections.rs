@@ -166,6 +166,35 @@ async fn a_tls_listener_rejects_plain_http() {
 }
 
 #[tokio::test]
+async fn one_port_serves_plain_http_and_the_nodes_latest_certificate() {
+    let cache = tempfile::tempdir().unwrap();
+    let file = cache.path().join("listener.pem");
+    let registry = RecordingRegistry::start(None, hello).await;
+    let mut setup = ProxySetup::of(&registry);
+    setup.settings.node_certificate_files = vec![file.clone()];
+    let proxy = setup.start().await;
+    let is_served_with = async |certificate: &crate::NodeCertificate| {
+        let tls = tls_client(&trusting(&[certificate.der()]));
+        let connected = tls.connect(server_name("localhost"), proxy.dial().await);
+        let Ok(stream) = connected.await else {
+            return false;
+        };
+        let answer = exchange(stream, request("GET", &blob_path(), &[])).await;
+        answer.unwrap().status().is_success()
+    };
+    let [first, second] = [(); 2].map(|()| crate::NodeCertificate::generate(&[]).unwrap());
+    assert!(!is_served_with(&first).await);
+    std::fs::write(&file, first.secret_pem()).unwrap();
+    assert!(is_served_with(&first).await && !is_served_with(&second).await);
+    std::fs::write(&file, second.secret_pem()).unwrap();
+    assert!(is_served_with(&second).await);
+    std::fs::remove_file(&file).unwrap();
+    assert!(is_served_with(&second).await);
+    let plain = exchange(proxy.dial().await, request("GET", &blob_path(), &[])).await;
+    assert!(plain.unwrap().status().is_success());
+}
+
+#[tokio::test]
 async fn a_mismatched_key_is_rejected_at_startup() {
     let ca = TestCa::new();
     let mut pair = ca.certificate(&["localhost"]);

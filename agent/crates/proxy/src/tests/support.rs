@@ -73,6 +73,7 @@ pub(super) const CREDENTIALS_TTL: Duration = Duration::from_secs(24 * 3600);
 pub(super) fn mirror_of(registry: String) -> ProxySettings {
     ProxySettings {
         tls: None,
+        node_certificate_files: Vec::new(),
         mirror: MirrorSettings {
             remote: Some(registry),
             is_remote_explicit: true,
@@ -464,7 +465,7 @@ pub(super) struct ProxySetup {
     /// The local address of each external host, by `host:port`.
     pub(super) hosts: BTreeMap<String, SocketAddr>,
     pub(super) policies: Vec<(&'static str, ConnectionPolicy)>,
-    /// Whether a grant for the blob is preloaded, so the registry is not asked.
+    /// Whether a grant for the blob is preloaded and reused, so the registry is not asked.
     pub(super) granted: bool,
     pub(super) swarm: SwarmBehaviour,
     pub(super) tags: Option<(TagTtls, Arc<dyn TagHomes>)>,
@@ -515,7 +516,7 @@ impl ProxySetup {
             opened: AtomicUsize::new(0),
             names: ImageNames::default(),
         });
-        let proxy = Proxy::new(
+        let mut proxy = Proxy::new(
             &self.settings,
             upstream,
             blobs.clone(),
@@ -523,6 +524,11 @@ impl ProxySetup {
             metrics.clone(),
         )
         .unwrap();
+        if self.granted {
+            let ttls = Duration::from_nanos(1).into();
+            let pipeline = &mut proxy.pipeline;
+            pipeline.configure_registries(|registries| registries.tags.ttls = ttls);
+        }
         let proxy = Arc::new(match self.tags {
             Some((ttls, homes)) => proxy.with_shared_tag_lookups(ttls, homes),
             None => proxy,

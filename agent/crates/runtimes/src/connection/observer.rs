@@ -17,6 +17,7 @@ use darter_common::lock::lock;
 use darter_common::metrics::RuntimeRequest;
 use darter_common::runtime::{CONNECTION_TEST_DIGEST, CONNECTION_TEST_REPOSITORY, Runtime};
 use darter_config::HostPort;
+use darter_proxy::NodeCertificate;
 use darter_tools::admin_client::AdminArgs;
 use darter_tools::client::RegistryClient;
 use http::{HeaderMap, Method};
@@ -75,13 +76,18 @@ impl Observer {
         }
         let heard_registries = SharedRegistrySet::default();
         let mut listeners = JoinSet::new();
-        // This process listens only if it runs in a pod. The ports must also use plain HTTP,
-        // because this process cannot read a request inside TLS.
-        if setup.is_in_pod && setup.agent_cert_file().is_none() {
+        // With `proxy.tls`, the ports are left to the agent.
+        if let Some(node) = setup.certificate.as_ref().filter(|_| setup.is_in_pod) {
             for (address, registry) in &ports {
                 if let Ok(listener) = TcpListener::bind(address).await {
-                    listeners.spawn(listen(listener, registry.clone(), heard_registries.clone()));
+                    let certificate = node.certificate.clone();
+                    let heard = heard_registries.clone();
+                    listeners.spawn(listen(listener, certificate, registry.clone(), heard));
                 }
+            }
+            // The agent of the previous pod may be unable to receive the runtime's requests.
+            if listeners.is_empty() {
+                probe::check_certificate(setup).await?;
             }
         }
         let admin_client = (listeners.len() < ports.len()).then(|| probe::admin_port_client(setup));
@@ -153,13 +159,14 @@ impl Observer {
 /// request names.
 async fn listen(
     listener: TcpListener,
+    certificate: NodeCertificate,
     port_registry: Option<HostPort>,
     heard_registries: SharedRegistrySet,
 ) {
-    while let Ok((mut stream, _)) = listener.accept().await {
+    while let Ok((stream, _)) = listener.accept().await {
         let registry = match &port_registry {
             Some(registry) => Some(registry.clone()),
-            None => timeout(TIMEOUT, read_ns_parameter(&mut stream))
+            None => timeout(TIMEOUT, read_ns_parameter(&certificate, stream))
                 .await
                 .ok()
                 .flatten(),
@@ -169,7 +176,8 @@ async fn listen(
 }
 
 /// Returns the registry that the `ns` parameter in the first line of a request names.
-async fn read_ns_parameter(stream: &mut TcpStream) -> Option<HostPort> {
+async fn read_ns_parameter(certificate: &NodeCertificate, stream: TcpStream) -> Option<HostPort> {
+    let stream = certificate.accept(stream).await?;
     let mut line = String::new();
     let mut reader = BufReader::new(stream.take(LINE_BYTES_MAX));
     reader.read_line(&mut line).await.ok()?;

@@ -9,6 +9,7 @@ use toml_edit::{DocumentMut, Item, Table, value};
 
 use super::lookup::HostsLookup;
 use super::{credentials, fallback, links};
+use crate::certificate::COPY_FILE;
 use crate::desired::DesiredFile;
 use crate::hosts::{DEFAULT_FOLDER, HOSTS_FILE, HostsConfig};
 use crate::names::{registry_name, server_url};
@@ -34,7 +35,7 @@ pub(super) fn plan_registry_files(
     // made for other registries, so it is removed, and this registry gets a new one.
     if hosts.inherited_from().is_some() {
         last_resort::remove(&mut hosts.document);
-        hosts.remove_host(&setup.agent_url());
+        hosts.remove_hosts(|url| upstream::is_agent(url, &setup.mirror_url()));
     }
     let inherited_from = if hosts.document.is_empty() {
         None
@@ -67,7 +68,7 @@ fn plan_hosts_file_with_agent(
     let path = hosts.folder_to_write.join(HOSTS_FILE);
     let mut document = hosts.document;
     last_resort::remove(&mut document);
-    let agent_url = setup.agent_url();
+    let agent_url = setup.mirror_url();
     // A new file gets the key `server`, the registry's own URL, only if the arguments or the
     // agent's configuration name the registry. For any other registry, the configuration does not
     // say whether that registry uses TLS, so containerd's default stays.
@@ -76,7 +77,7 @@ fn plan_hosts_file_with_agent(
     }
     // This is the registry or mirror from which containerd would pull without the agent.
     let upstream = upstream::find(setup, &path, &document, host)?;
-    let entry = agent_entry(&upstream, setup.agent_cert_file());
+    let entry = agent_entry(&upstream, setup.trusted_cert_path());
     let mut entry = insert_agent_entry_first(&path, &mut document, &agent_url, entry)?;
     if let Some(entry) = &mut entry {
         // containerd normally falls back to the registry itself when all mirrors fail. It cannot do
@@ -112,6 +113,8 @@ fn plan_hosts_file_with_agent(
         is_secret: has_credentials,
         ..DesiredFile::partly_owned(path, text, hosts.file_mode)
     });
+    plan.files
+        .extend(setup.certificate_copy(&hosts.folder_to_write));
     Ok(())
 }
 
@@ -173,7 +176,9 @@ pub(super) fn link_below_unsplit_config_path(
     Ok(())
 }
 
-/// Inserts `entry` for `agent_url` before all other hosts, unless that URL is already listed.
+/// Inserts `entry` for `agent_url` before all other hosts, unless the agent is already listed. An
+/// existing entry keeps its place and its settings, but gets that URL and the `ca` of `entry`.
+///
 /// Returns the entry in the document, or `None` if the existing one is not a TOML table with its
 /// own line `[host."URL"]`, but for example an inline table.
 pub(super) fn insert_agent_entry_first<'a>(
@@ -199,12 +204,50 @@ pub(super) fn insert_agent_entry_first<'a>(
             path.display()
         )
     })?;
+    if let Some(ca) = entry.get("ca") {
+        require_certificate(hosts, agent_url, ca);
+    }
     if !hosts.contains_key(agent_url) {
         // Hosts are tried in file order.
         entry.set_position(first_host_position.map(|position| position - 1));
         hosts.insert(agent_url, Item::Table(entry));
     }
     Ok(hosts.get_mut(agent_url).and_then(Item::as_table_mut))
+}
+
+/// Makes the agent's existing entries use `agent_url`, and trust `ca`.
+fn require_certificate(hosts: &mut Table, agent_url: &str, ca: &Item) {
+    let is_copy = |ca: &Item| ca.as_str().is_some_and(|path| path.ends_with(COPY_FILE));
+    // With `proxy.tls`, the operator may have chosen what to trust.
+    let is_right = |url: &str, entry: &Item| {
+        let listed = entry.get("ca");
+        url == agent_url
+            && (listed.and_then(Item::as_str) == ca.as_str()
+                || !is_copy(ca) && !listed.is_some_and(is_copy))
+    };
+    let is_wrong =
+        |url: &str, entry: &Item| upstream::is_agent(url, agent_url) && !is_right(url, entry);
+    if !hosts.iter().any(|(url, entry)| is_wrong(url, entry)) {
+        return;
+    }
+    // A table cannot rename a key in its place, so all entries are inserted again.
+    let urls: Vec<_> = hosts.iter().map(|(url, _)| url.to_owned()).collect();
+    for url in urls {
+        let Some((mut key, mut entry)) = hosts.remove_entry(&url) else {
+            continue;
+        };
+        if is_wrong(&url, &entry)
+            && let Some(settings) = entry.as_table_like_mut()
+        {
+            key = agent_url.into();
+            settings.remove("skip_verify");
+            if url.trim_end_matches('/').ends_with("/v2") {
+                settings.remove("override_path");
+            }
+            settings.insert("ca", ca.clone());
+        }
+        hosts.insert_formatted(&key, entry);
+    }
 }
 
 /// Returns the file position of the first subtable.

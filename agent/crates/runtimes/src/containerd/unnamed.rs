@@ -48,7 +48,7 @@ pub(super) fn plan(
     plan: &mut RuntimePlan,
 ) -> anyhow::Result<()> {
     let root = &setup.host_fs;
-    let agent_url = setup.agent_url();
+    let agent_url = setup.mirror_url();
     let mut default_settings = find_default_settings(setup, lookup)?;
     let default_hosts_file = default_settings.folder_to_write.join(HOSTS_FILE);
     // This fails if k3s or RKE2 has put its own peer-to-peer mirror into the settings.
@@ -111,7 +111,7 @@ pub(super) fn plan(
     // registry.
     let entry = agent_entry(
         &upstream::default_upstream_host(&default_settings.document),
-        setup.agent_cert_file(),
+        setup.trusted_cert_path(),
     );
     last_resort::remove(&mut default_settings.document);
     insert_agent_entry_first(
@@ -127,6 +127,8 @@ pub(super) fn plan(
         text,
         default_settings.file_mode,
     ));
+    plan.files
+        .extend(setup.certificate_copy(&default_settings.folder_to_write));
     // Some versions of containerd take a list such as `/a:/b` in `config_path` for a single path,
     // and so look for `/a:/b/_default`. A link there leads to the real `_default`.
     let no_registry = None;
@@ -288,5 +290,5 @@ fn first_host<'a>(
     agent_url: &str,
 ) -> Option<(&'a str, &'a toml_edit::Table)> {
     let mut hosts = hosts_in_order(document).into_iter();
-    hosts.find(|(url, _)| *url != agent_url)
+    hosts.find(|(url, _)| !upstream::is_agent(url, agent_url))
 }

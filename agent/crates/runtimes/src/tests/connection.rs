@@ -76,7 +76,7 @@ async fn run_pod(
     };
     let _runtime = runtime(&node.root.rooted_path(Path::new(socket)), proxy, registries);
     let (_port, admin) = reserve_port();
-    let cache = node.folder.path();
+    let cache = &node.cache();
     let yaml = format!(
         "cache: {{dir: {}}}\nproxy: {{listen: '{proxy}'}}\nadmin: {{listen: '{admin}'}}\n{yaml}",
         cache.display()
@@ -142,7 +142,7 @@ async fn an_agent_in_second_place_is_not_connected_although_the_test_reaches_it(
         registry: "a.example".to_owned(),
         at_ms: u64::MAX,
     };
-    let mut saved = problem::load(node.folder.path()).unwrap();
+    let mut saved = problem::load(&node.cache()).unwrap();
     assert!(!saved.drop_connected_registries(&[fallen_through], &[]));
 }
 
@@ -168,7 +168,7 @@ async fn an_agent_that_reports_no_requests_raises_no_alarm() {
     assert!(report.starts_with("containerd was not tested"), "{report}");
     assert_eq!(problems, "");
     assert!(
-        problem::load(node.folder.path()).is_none(),
+        problem::load(&node.cache()).is_none(),
         "it counts as connected"
     );
 }
@@ -186,9 +186,7 @@ async fn a_run_for_one_registry_keeps_the_problem_of_another() {
         };
         configure(&args).await.unwrap();
     }
-    let problems = problem::load(&node.folder.path().join("cache"))
-        .unwrap()
-        .problems;
+    let problems = problem::load(&node.cache()).unwrap().problems;
     let texts: Vec<_> = problems.iter().map(ToString::to_string).collect();
     assert_eq!(texts.len(), 2, "{texts:?}");
     assert!(texts[0].contains("for a.example:") && texts[1].contains("for b.example:"));
@@ -211,9 +209,10 @@ async fn a_failed_test_of_the_cri_is_disproved_only_by_a_request_after_a_restart
         }
     }));
     let yaml = format!(
-        "cache: {{dir: /}}\nadmin: {{listen: '{address}'}}\nregistries: {{a.example: {{}}}}"
+        "cache: {{dir: /cache}}\nadmin: {{listen: '{address}'}}\nregistries: {{a.example: {{}}}}"
     );
     node.write("/config.yaml", &yaml);
+    node.write("/cache/epoch", "");
     let socket = node
         .root
         .rooted_path(Path::new("/run/containerd/containerd.sock"));
@@ -227,7 +226,7 @@ async fn a_failed_test_of_the_cri_is_disproved_only_by_a_request_after_a_restart
         registry: "a.example".to_owned(),
         at_ms: u64::MAX,
     }];
-    let mut saved = problem::load(node.folder.path()).unwrap();
+    let mut saved = problem::load(&node.cache()).unwrap();
     assert!(
         !saved.drop_connected_registries(&requests, &[]),
         "{saved:?}"

@@ -11,17 +11,13 @@ fn containerd_asks_the_agent_then_the_registry_and_then_the_agent() {
     );
     let expected = new_hosts_file;
     assert_eq!(stage.read(HOSTS), expected("https://registry.example.org"));
-    assert_eq!(
-        stage.read("/etc/containerd/certs.d/10.77.0.1:5000/hosts.toml"),
-        expected("http://10.77.0.1:5000")
-    );
+    let plain = "/etc/containerd/certs.d/10.77.0.1:5000/hosts.toml";
+    assert_eq!(stage.read(plain), expected("http://10.77.0.1:5000"));
     stage
         .run(RuntimeKind::Containerd, CONFIG, &["index.docker.io"])
         .unwrap();
-    assert_eq!(
-        stage.read("/etc/containerd/certs.d/docker.io/hosts.toml"),
-        expected("https://registry-1.docker.io")
-    );
+    let hub = "/etc/containerd/certs.d/docker.io/hosts.toml";
+    assert_eq!(stage.read(hub), expected("https://registry-1.docker.io"));
 }
 
 /// Returns the URLs under `host` in the order of the file, and the whole file.
@@ -56,8 +52,8 @@ fn the_last_resort_follows_all_hosts_and_has_the_settings_of_the_first_entry() {
     let last = format!("{AGENT}/last-resort/v2");
     assert_eq!(urls, [AGENT, "https://a.example", repeated, &last]);
     assert_eq!(
-        file["host"][&last].to_string(),
-        file["host"][AGENT].to_string()
+        file["host"][&last].to_string().replace(' ', ""),
+        file["host"][AGENT].to_string().replace(' ', "")
     );
     assert_eq!(
         file["host"][repeated].to_string(),
@@ -196,13 +192,13 @@ fn existing_hosts_are_kept_after_the_agent() {
     }
     let at = |needle: &str| text.find(needle).unwrap();
     assert!(
-        at("[host.\"http://127.0.0.1:65001\"]") < at("[host.\"https://a.example\"]"),
+        at("[host.\"https://127.0.0.1:65001\"]") < at("[host.\"https://a.example\"]"),
         "{text}"
     );
     assert!(at("server =") < at("[host."), "{text}");
     // The agent replaces the mirror, so it gets the same capabilities and headers.
     let agent: toml_edit::DocumentMut = text.parse().unwrap();
-    let agent = &agent["host"]["http://127.0.0.1:65001"];
+    let agent = &agent["host"][AGENT];
     assert_eq!(agent["capabilities"].as_array().unwrap().len(), 1);
     assert_eq!(agent["header"]["x-token"].as_str(), Some("secret"));
     for broken in ["host = 1", "a = [", "[[host]]\nx = 1"] {
@@ -250,7 +246,7 @@ fn the_agent_is_told_if_containerd_never_turns_to_the_registry() {
         let run = || stage.run(RuntimeKind::Containerd, VIA, &["registry.example.org"]);
         run().unwrap();
         let document: toml_edit::DocumentMut = stage.read(HOSTS).parse().unwrap();
-        let headers = document["host"]["http://127.0.0.1:65001"].get("header");
+        let headers = document["host"][AGENT].get("header");
         let directives = headers.and_then(|headers| headers.get("Cache-Control"));
         let directives = directives.map(ToString::to_string).unwrap_or_default();
         assert_eq!(directives.trim(), expected, "{hosts}");
@@ -357,7 +353,7 @@ fn a_mirror_is_never_bypassed() {
 #[test]
 fn the_effective_directory_is_written() {
     let certs = "/etc/containerd/certs.d";
-    let agent = "[host.\"http://127.0.0.1:65001\"]";
+    let agent = "[host.\"https://127.0.0.1:65001\"]";
     let file = |folder: &str| format!("{certs}/{folder}/hosts.toml");
     // A port in underscores takes precedence over one after a colon.
     let stage = NodeFixture::new();

@@ -9,7 +9,7 @@ fn crio_gets_a_mirror_of_the_configured_registry() {
         stage.run(RuntimeKind::Crio, CONFIG, &[]).unwrap(),
         ["written"]
     );
-    let text = stage.read("/etc/containers/registries.conf.d/10-darter.conf");
+    let text = stage.read("/etc/containers/registries.conf.d/00-darter.conf");
     let parsed: toml_edit::DocumentMut = text.parse().unwrap();
     let registry = parsed["registry"]
         .as_array_of_tables()
@@ -23,10 +23,7 @@ fn crio_gets_a_mirror_of_the_configured_registry() {
         .unwrap()
         .get(0)
         .unwrap();
-    assert_eq!(
-        (mirror["location"].as_str(), mirror["insecure"].as_bool()),
-        (Some("127.0.0.1:65001"), Some(true))
-    );
+    assert_eq!(mirror.to_string(), "location = \"127.0.0.1:65001\"\n");
     // The default mirror only serves docker.
     for yaml in ["", "registry_mirror: {remote: null}"] {
         assert_refused(
@@ -82,7 +79,7 @@ fn each_registry_has_a_port_of_its_own() {
     let entry = |name: &str, plain: &str, port: u16| {
         format!(
             "[[registry]]\nprefix = \"{name}\"\nlocation = \"{name}\"\n{plain}\n\
-             [[registry.mirror]]\nlocation = \"127.0.0.1:{port}\"\ninsecure = true\n"
+             [[registry.mirror]]\nlocation = \"127.0.0.1:{port}\"\n"
         )
     };
     let expected = [
@@ -90,12 +87,12 @@ fn each_registry_has_a_port_of_its_own() {
         entry("quay.io", "", 65002),
     ]
     .join("\n");
-    let text = stage.read("/etc/containers/registries.conf.d/10-darter.conf");
+    let text = stage.read("/etc/containers/registries.conf.d/00-darter.conf");
     assert_eq!(text.split_once('\n').unwrap().1, expected);
     stage.run(RuntimeKind::Crio, &both, &["quay.io"]).unwrap();
     assert!(
         !stage
-            .read("/etc/containers/registries.conf.d/10-darter.conf")
+            .read("/etc/containers/registries.conf.d/00-darter.conf")
             .contains("10.77.0.1:5000")
     );
 }
@@ -115,7 +112,7 @@ fn foreign_settings_must_be_edited_by_hand() {
         refused.contains("\"registry.example.org\": {via: \"https://harbor.example/v2/hub\"}"),
         "{refused}"
     );
-    let mirror = "[[registry.mirror]]\nlocation = \"127.0.0.1:65001\"\ninsecure = true\n";
+    let mirror = "[[registry.mirror]]\nlocation = \"127.0.0.1:65001\"\n";
     assert!(refused.contains(mirror), "{refused}");
     stage.write(main, &format!("{theirs}{mirror}"));
     assert!(
@@ -127,7 +124,28 @@ fn foreign_settings_must_be_edited_by_hand() {
 }
 
 const MAIN: &str = "/etc/containers/registries.conf";
-const DROP_IN: &str = "/etc/containers/registries.conf.d/10-darter.conf";
+const DROP_IN: &str = "/etc/containers/registries.conf.d/00-darter.conf";
+
+/// Of two entries for a registry, the one that is read later applies.
+#[test]
+fn all_files_of_the_operator_are_read_after_the_drop_in() {
+    let node = NodeFixture::new();
+    let folder = Path::new(DROP_IN).parent().unwrap();
+    node.write(MAIN, "");
+    node.write(
+        &format!("{}/000-shortnames.conf", folder.display()),
+        "# 000",
+    );
+    node.run(RuntimeKind::Crio, CONFIG, &[]).unwrap();
+    assert_eq!(
+        node.run(RuntimeKind::Crio, CONFIG, &[]).unwrap(),
+        ["unchanged"; 2]
+    );
+    node.write(MAIN, "# main");
+    let files = node.root.files_with_extension(folder, "conf").unwrap();
+    let texts = Vec::from_iter(files.iter().map(|file| node.read(file.to_str().unwrap())));
+    assert_eq!(texts, [&node.read(DROP_IN), "# main", "# 000"]);
+}
 
 /// Only the matching entry with the longest prefix applies, and that would be ours.
 #[test]
@@ -153,7 +171,7 @@ fn rules_for_many_registries_stay_in_force() {
         ),
         (
             "prefix = \"*.org\"\n[[registry.mirror]]\nlocation = \"m.example\"",
-            "insecure = true\n\n[[registry.mirror]]\nlocation = \"m.example\"\n",
+            "65001\"\n\n[[registry.mirror]]\nlocation = \"m.example\"\n",
         ),
     ] {
         stage.write(MAIN, &format!("[[registry]]\n{rule}\n"));

@@ -30,8 +30,7 @@ impl NodeFixture {
     /// Runs the init container, and returns each problem as `CAUSE: CURE`. The runtimes of these
     /// tests accept no pull, so the problem of having no test is left out.
     pub(super) async fn pod(&self, runtime: RuntimeKind, yaml: &str) -> Vec<String> {
-        let cache = self.root.rooted_path(Path::new("/cache"));
-        fs::create_dir_all(&cache).unwrap();
+        let cache = self.cache();
         let yaml = format!("cache: {{dir: {}}}\n{yaml}", cache.display());
         let config = Config::parse("f", &yaml, std::iter::empty()).unwrap();
         let args = NodeConfigureArgs {
@@ -48,7 +47,7 @@ impl NodeFixture {
 
     /// Runs the init container for containerd, and returns its report.
     async fn report(&self, yaml: &str) -> String {
-        let yaml = format!("cache: {{dir: {}}}\n{yaml}", self.folder.path().display());
+        let yaml = format!("cache: {{dir: {}}}\n{yaml}", self.cache().display());
         let config = Config::parse("f", &yaml, std::iter::empty()).unwrap();
         unattended::configure(&self.args(RuntimeKind::Containerd), config, "").await
     }
@@ -468,9 +467,9 @@ async fn generated_files_are_only_checked() {
     ] {
         let node = NodeFixture::new();
         node.write(marker, "");
-        node.expect("", &[name, AGENT]).await;
+        node.expect("", &[name, PLAIN_AGENT]).await;
         assert!(!node.root.rooted_path(Path::new("/etc/darter")).exists());
-        let text = format!("[host.'{AGENT}']");
+        let text = format!("[host.'{PLAIN_AGENT}']");
         node.write(&format!("{hosts}/_default/hosts.toml"), &text);
         node.expect("", &[]).await;
     }
@@ -541,9 +540,9 @@ async fn crio_needs_a_port_for_each_registry() {
 #[tokio::test]
 async fn a_registry_with_an_entry_of_its_own_is_named_with_its_mirror() {
     let mirror = "[host.'http://192.0.2.44:5000']";
-    let agent = format!("[host.'{AGENT}']");
+    let agent = format!("[host.'{PLAIN_AGENT}']");
     let table = format!(
-        "version = 2\n[{CRI}.registry.mirrors]\n'*'.endpoint = ['{AGENT}']\n\
+        "version = 2\n[{CRI}.registry.mirrors]\n'*'.endpoint = ['{PLAIN_AGENT}']\n\
          'docker.io'.endpoint = ['http://192.0.2.44:5000']"
     );
     let main = main_file("");
@@ -616,7 +615,7 @@ async fn a_refused_registry_stops_no_other() {
         let node = NodeFixture::new();
         node.write(MAIN, &main_file(""));
         node.write(&format!("{CERTS}/a.example/hosts.toml"), text);
-        let cache = node.folder.path().display();
+        let cache = node.cache().display().to_string();
         let yaml = format!("cache: {{dir: {cache}}}\nregistries: {{a.example: {{}}}}");
         let config = Config::parse("f", &yaml, std::iter::empty()).unwrap();
         let mut args = node.args(RuntimeKind::Containerd);

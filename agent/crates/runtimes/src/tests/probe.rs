@@ -1,30 +1,37 @@
 //! The probe's requests and its handling of the responses.
 
+use darter_proxy::NodeCertificate;
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::TcpListener;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::*;
 
-/// Simulates a ready agent whose upstreams are a registry and a file server.
-async fn agent() -> (SocketAddr, AbortOnDropHandle<()>) {
+/// Simulates a ready agent whose upstreams are a registry and a file server. It presents the
+/// certificate beside the configuration of `node`, or else one of its own.
+async fn agent(node: &NodeFixture) -> (SocketAddr, AbortOnDropHandle<()>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
+    let file = node.folder.path().join("listener.pem");
     let task = tokio::spawn(async move {
         loop {
-            let mut client = BufReader::new(listener.accept().await.unwrap().0);
+            let stream = listener.accept().await.unwrap().0;
+            let saved = fs::read_to_string(&file).ok();
+            let certificate = saved.and_then(NodeCertificate::parse);
+            let certificate = certificate.unwrap_or(NodeCertificate::generate(&[]).unwrap());
+            let Some(stream) = certificate.accept(stream).await else {
+                continue;
+            };
+            let mut client = BufReader::new(stream);
             let mut head = String::new();
-            while !head.ends_with("\r\n\r\n") {
-                assert_ne!(
-                    client.read_line(&mut head).await.unwrap(),
-                    0,
-                    "the client left: {head}"
-                );
-            }
+            while !head.ends_with("\r\n\r\n")
+                && client.read_line(&mut head).await.is_ok_and(|n| n > 0)
+            {}
             let found = !head.contains("ns=files.example") && !head.contains("/manifests/gone");
             let status = if found { "200 OK" } else { "404 Not Found" };
             let answer = format!("HTTP/1.1 {status}\r\ncontent-length: 0\r\n\r\n");
-            client.write_all(answer.as_bytes()).await.unwrap();
+            // The check of the certificate sends no request.
+            let _ = client.write_all(answer.as_bytes()).await;
         }
     });
     (address, AbortOnDropHandle::new(task))
@@ -32,9 +39,9 @@ async fn agent() -> (SocketAddr, AbortOnDropHandle<()>) {
 
 #[tokio::test]
 async fn web_servers_with_files_are_left_out() {
-    let (proxy, _first) = agent().await;
-    let (admin, _second) = agent().await;
     let stage = NodeFixture::new();
+    let (proxy, _first) = agent(&stage).await;
+    let (admin, _second) = agent(&stage).await;
     let config = |registries: &str| {
         let listen = format!("proxy: {{listen: '{proxy}'}}\nadmin: {{listen: '{admin}'}}\n");
         stage.write(
@@ -85,9 +92,9 @@ async fn web_servers_with_files_are_left_out() {
 
 #[tokio::test]
 async fn a_failing_registry_keeps_no_ca_from_a_runtime_that_already_uses_the_agent() {
-    let (proxy, _first) = agent().await;
-    let (admin, _second) = agent().await;
     let node = NodeFixture::new();
+    let (proxy, _first) = agent(&node).await;
+    let (admin, _second) = agent(&node).await;
     let listen = format!("proxy: {{listen: '{proxy}'}}\nadmin: {{listen: '{admin}'}}\n");
     node.write("/config.yaml", &listen);
     let forced = NodeConfigureArgs {
@@ -115,4 +122,20 @@ async fn a_failing_registry_keeps_no_ca_from_a_runtime_that_already_uses_the_age
     assert_eq!(adopted(), 1);
     let line = renewed.lines().nth(1).unwrap();
     assert!(node.read("/node-cas.json").contains(line));
+}
+
+#[tokio::test]
+async fn no_runtime_is_pointed_at_an_agent_without_the_certificate() {
+    let [node, other] = [(); 2].map(|()| NodeFixture::new());
+    let (address, _agent) = agent(&other).await;
+    let (admin, _admin) = agent(&other).await;
+    let listen = format!("proxy: {{listen: '{address}'}}\nadmin: {{listen: '{admin}'}}\n");
+    node.write("/config.yaml", &listen);
+    let before = node.everything();
+    let args = NodeConfigureArgs {
+        force: false,
+        ..node.args(RuntimeKind::Containerd)
+    };
+    assert_refused(configure(&args).await, "does not present");
+    assert_eq!(node.everything(), before);
 }

@@ -4,6 +4,10 @@ use super::*;
 
 const HOSTS_FILE: &str = "/etc/rancher/k3s/registries.yaml";
 
+/// The entry of `configs` that has the agent's certificate.
+const TRUST: &str =
+    "  \"127.0.0.1:65001\":\n    tls: {ca_file: \"/etc/rancher/k3s/darter-agent.pem\"}\n";
+
 fn stage(text: Option<&str>) -> NodeFixture {
     let stage = NodeFixture::new();
     stage.write("/etc/rancher/k3s/k3s.yaml", "");
@@ -28,10 +32,7 @@ fn lines_are_added_to_the_k3s_registries_file() {
     for (there, expected) in [
         (None, entry.clone()),
         (Some("mirrors:\n  docker.io:\n"), entry.clone()),
-        (
-            Some("# ours\nconfigs: {}"),
-            format!("# ours\nconfigs: {{}}\n{entry}"),
-        ),
+        (Some("# ours"), format!("# ours\n{entry}")),
         (
             Some("mirrors:\n    # theirs\n    quay.io:\n        endpoint: [https://quay.io]\n"),
             format!(
@@ -61,7 +62,10 @@ fn lines_are_added_to_the_k3s_registries_file() {
             ["written"],
             "{there:?}"
         );
-        assert_eq!(stage.read(HOSTS_FILE), expected);
+        let trust = format!("configs:\n{TRUST}");
+        let written = stage.read(HOSTS_FILE);
+        assert!(written.contains(&trust), "{written}");
+        assert_eq!(written.replace(&trust, ""), expected);
         assert_eq!(
             stage
                 .run(RuntimeKind::Containerd, CONFIG, &["docker.io"])
@@ -75,7 +79,7 @@ fn lines_are_added_to_the_k3s_registries_file() {
 
 #[test]
 fn a_registry_unknown_to_k3s_needs_no_restart() {
-    let stage = stage(Some("configs: {harbor.example: {auth: {username: a}}}\n"));
+    let stage = stage(Some("configs:\n  harbor.example: {auth: {username: a}}\n"));
     stage.write(
         "/var/lib/rancher/k3s/agent/etc/containerd/config.toml",
         "config_path = \"/var/lib/rancher/k3s\"\n",
@@ -88,8 +92,11 @@ fn a_registry_unknown_to_k3s_needs_no_restart() {
             .unwrap(),
         ["written"; 2]
     );
-    let own = stage.read("/var/lib/rancher/k3s/agent/etc/containerd/certs.d/docker.io/hosts.toml");
-    assert_eq!(own, new_hosts_file("https://registry-1.docker.io"));
+    let own = "/var/lib/rancher/k3s/agent/etc/containerd/certs.d/docker.io/hosts.toml";
+    assert_eq!(
+        stage.read(own),
+        new_hosts_file("https://registry-1.docker.io")
+    );
     // k3s generates this registry's file itself, from `registries.yaml`.
     assert!(
         stage.read(HOSTS_FILE).contains("harbor.example")
@@ -118,24 +125,22 @@ fn existing_k3s_mirrors_are_kept() {
     stage
         .run(RuntimeKind::Containerd, via, &["docker.io"])
         .unwrap();
-    let own = "mirrors:\n  \"docker.io\":\n    endpoint:\n      - \"http://127.0.0.1:65001\"\n      - \
+    let own = "mirrors:\n  \"docker.io\":\n    endpoint:\n      - \"https://127.0.0.1:65001\"\n      - \
          \"https://harbor.example\"\n    rewrite: {\"^(.*)$\":\"hub/$1\"}\n";
-    assert_eq!(stage.read(HOSTS_FILE), all.replace("mirrors:\n", own));
+    let trusting = all.replace("configs:\n", &format!("configs:\n{TRUST}"));
+    assert_eq!(stage.read(HOSTS_FILE), trusting.replace("mirrors:\n", own));
 
     for (there, contains) in [
         (
             "mirrors: {docker.io: {endpoint: [docker.io]}}\n",
-            "mirrors:\n  \"docker.io\":\n    endpoint:\n      - \"http://127",
+            "mirrors:\n  \"docker.io\":\n    endpoint:\n      - \"https://127",
         ),
         (
             "mirrors:\n  docker.io:\n    rewrite: {a: b}\n",
             "has a `rewrite` setting for docker.io",
         ),
-        (
-            "mirrors:\n  docker.io: harbor\n",
-            "where a mapping is expected",
-        ),
-        ("mirrors: [", "is not YAML"),
+        ("mirrors:\n  docker.io: harbor\n", "needs mappings"),
+        ("mirrors: [", "is not a single YAML document"),
     ] {
         stage.write(HOSTS_FILE, there);
         assert_refused(
@@ -156,4 +161,29 @@ fn a_restart_is_named_where_one_is_needed() {
         told(RuntimeKind::Containerd, "/etc/rancher/rke2/registries.yaml").contains("rke2-agent")
     );
     assert!(told(RuntimeKind::Containerd, HOSTS).contains("nothing has to be restarted"));
+}
+
+#[test]
+fn a_file_that_does_not_parse_is_not_quoted() {
+    let login = "configs:\n  a.example:\n    auth: {password: hunter2}\n";
+    for (path, text, place) in [
+        (HOSTS_FILE, format!("{login}configs:\n"), "(line 4)"),
+        (HOSTS_FILE, format!("{login}---\n"), "single YAML document"),
+        (
+            HOSTS_FILE,
+            "configs: [hunter2]".to_owned(),
+            "needs mappings",
+        ),
+        (
+            "/var/lib/rancher/k3s/agent/etc/containerd/config.toml",
+            "version = 2\npassword = hunter2".to_owned(),
+            "(line 2)",
+        ),
+    ] {
+        let stage = stage(None);
+        stage.write(path, &text);
+        let error = stage.run(RuntimeKind::Containerd, CONFIG, &[]).unwrap_err();
+        let told = format!("{error:#}");
+        assert!(told.contains(place) && !told.contains("hunter2"), "{told}");
+    }
 }
