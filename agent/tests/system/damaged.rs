@@ -14,8 +14,8 @@ use serde_json::json;
 use crate::stage::{KIB, MIB, Stage, StagePlan};
 use crate::wire::{self, EndedBody, StreamingReply};
 
-/// The offset of the damaged byte.
-const DAMAGED_AT: usize = 5000;
+/// The offset of the damaged byte. It lies beyond the first bytes, which revalidate a file.
+const DAMAGED_AT: usize = 20_000;
 
 /// More nodes than a task has homes.
 const NODES: usize = 5;
@@ -197,12 +197,13 @@ async fn the_rest_of_a_layer_is_checked_even_if_a_file_of_its_size_would_be_spli
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_short_rest_is_checked_with_the_pieces_before_it() {
-    let rig = DamageRig::start(1, 2 * MIB).await;
-    let start = rig.get(0, MODEL, &[("range", "bytes=0-1200000")]).await;
-    let offset = start.whole().await.len();
+async fn a_damaged_range_of_a_model_is_not_cached() {
+    let rig = DamageRig::start(2, 2 * MIB).await;
+    assert!(!rig.is_right(0, MODEL, &[]).await);
     rig.heal();
-    assert!(!rig.resumes(0, MODEL, offset).await);
+    for at in [1, 0] {
+        assert!(rig.is_right(at, MODEL, &[]).await);
+    }
 }
 
 #[tokio::test(start_paused = true)]
@@ -245,8 +246,8 @@ async fn a_refusal_outlives_a_restart_and_names_the_remedy() {
     assert!(reply.header("x-error-message").contains("delete"));
 }
 
-/// A range around the damaged byte, in two pieces.
-const RANGE: (&str, &str) = ("range", "bytes=4000-299999");
+/// A range around the damaged byte, which is long enough for the swarm.
+const RANGE: (&str, &str) = ("range", "bytes=4000-1999999");
 const NO_CACHE: (&str, &str) = ("cache-control", "max-age=0, No-Cache");
 
 /// Marks a request as one for a file. It has no digest.
@@ -256,26 +257,20 @@ impl DamageRig {
     async fn is_right(&self, at: usize, path: &str, headers: &[(&'static str, &str)]) -> bool {
         let file = [FILE].into_iter().filter(|_| path == "/file");
         let headers: Vec<_> = file.chain([RANGE]).chain(headers.to_vec()).collect();
-        self.get(at, path, &headers).await.whole().await == self.good[4000..300_000]
+        self.get(at, path, &headers).await.whole().await == self.good[4000..2_000_000]
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn no_cache_replaces_a_wrong_range_on_every_node() {
     let rig = DamageRig::start(3, 12 * MIB).await;
-    // The last client asks a node that has not read the range before.
-    for (path, asked) in [(rig.blob().as_str(), 0), (MODEL, 1), ("/file", 2)] {
-        rig.damages.store(true, Ordering::SeqCst);
-        if path == "/file" {
-            rig.get(0, path, &[FILE]).await.whole().await;
-        }
-        assert!(!rig.is_right(0, path, &[]).await);
-        rig.heal();
-        assert!(!rig.is_right(1, path, &[]).await, "{path} is shared");
-        assert!(rig.is_right(asked, path, &[NO_CACHE]).await, "{path}");
-        for at in 0..3 {
-            assert!(rig.is_right(at, path, &[]).await, "{path} on node {at}");
-        }
+    rig.get(0, "/file", &[FILE]).await.whole().await;
+    rig.heal();
+    assert!(!rig.is_right(1, "/file", &[]).await);
+    // This node has not read the range before.
+    assert!(rig.is_right(2, "/file", &[NO_CACHE]).await);
+    for at in 0..3 {
+        assert!(rig.is_right(at, "/file", &[]).await, "node {at}");
     }
 }
 
@@ -284,13 +279,6 @@ async fn no_cache_harms_neither_a_running_pull_nor_a_verified_blob() {
     let rig = DamageRig::start(2, 12 * MIB).await;
     let path = rig.blob();
     rig.heal();
-    assert!(rig.is_right(1, &path, &[NO_CACHE]).await);
-    assert_eq!(
-        rig.source.seen().iter().filter(|it| !it.is_check()).count(),
-        1
-    );
-    assert!(rig.is_right(0, &path, &[]).await);
-
     rig.stalls.store(true, Ordering::SeqCst);
     let whole = rig.get(0, &path, &[]).await;
     rig.damages.store(true, Ordering::SeqCst);
@@ -299,9 +287,8 @@ async fn no_cache_harms_neither_a_running_pull_nor_a_verified_blob() {
     }
     assert!(whole.whole().await == rig.good, "{}", rig.stage.logs());
 
-    let requests = rig.source.seen().len();
+    // The source still sends the damaged byte.
     assert!(rig.is_right(0, &path, &[NO_CACHE]).await);
-    assert_eq!(rig.source.seen().len(), requests);
 }
 
 #[tokio::test(start_paused = true)]
@@ -336,7 +323,7 @@ async fn no_cache_replaces_a_whole_file_without_a_digest() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_download_that_was_cut_by_a_new_version_cannot_be_resumed() {
+async fn only_the_download_that_a_new_version_has_cut_cannot_be_resumed() {
     let plan = StagePlan {
         layers: vec![64 * KIB],
         tls: false,
@@ -364,8 +351,16 @@ async fn a_download_that_was_cut_by_a_new_version_cannot_be_resumed() {
     is_replaced.store(true, Ordering::SeqCst);
     assert!(download.end().await.cut);
     let rest = ("range", "bytes=1000-");
-    for (headers, status) in [(&[rest][..], 502), (&[rest, ("if-range", "\"0\"")], 200)] {
-        let resumed = wire::get(&stage.way(1, source.address), "/latest", headers).await;
-        assert_eq!(resumed.status, status);
+    for (at, headers, status) in [
+        (0, &[rest][..], 502),
+        (0, &[rest, ("if-range", "\"0\"")], 200),
+        (0, &[rest, ("user-agent", "another")], 206),
+        (1, &[rest], 206),
+        // The client begins again.
+        (0, &[], 200),
+        (0, &[rest], 206),
+    ] {
+        let resumed = wire::get(&stage.way(at, source.address), "/latest", headers).await;
+        assert_eq!(resumed.status, status, "node {at}, {headers:?}");
     }
 }

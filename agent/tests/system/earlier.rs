@@ -1,18 +1,14 @@
-//! Members and clients of earlier releases. `released` has the caches that those releases wrote.
+//! The tasks and host names that users rely on. `released` has the caches of earlier releases.
 
 use std::os::unix::fs::PermissionsExt as _;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 
 use darter_common::sizes::BuiltInLimits;
-use darter_swarm::wire::OpeningFrame;
 use darter_testing::{ScriptedReply, ScriptedServer, SeenRequest, digest, reply, said, serve};
 use http::{Method, StatusCode};
 use serde_json::{Value, json};
-use tokio_util::task::AbortOnDropHandle;
 
-use crate::member::TestMember;
-use crate::stage::{KIB, MIB, Stage, StagePlan, ask, is_ready, run};
+use crate::stage::{KIB, MIB, Stage, StagePlan, ask, is_ready};
 use crate::wait;
 use crate::wire::{self, RequestPath};
 
@@ -60,12 +56,11 @@ async fn large_source(stage: &Stage) -> ScriptedServer {
     stage.origin(respond).await
 }
 
-/// Reads a whole piece. A shorter range would be kept in an excerpt.
-async fn read_start(way: &RequestPath, path: &str, mark: &[(&'static str, &str)]) {
-    let headers = [&[("range", "bytes=0-262143")], mark].concat();
-    let reply = wire::get(way, path, &headers).await;
+/// Reads the first part.
+async fn read_start(way: &RequestPath, path: &str) {
+    let reply = wire::get(way, path, &[("range", "bytes=0-1048575")]).await;
     assert_eq!(reply.status, StatusCode::PARTIAL_CONTENT);
-    assert_eq!(reply.whole().await, vec![0; 256 * KIB as usize]);
+    assert!(reply.whole().await == vec![0; MIB as usize]);
 }
 
 /// Returns the lengths of the tasks in an agent's cache, once it has `count` and pulls no more.
@@ -80,78 +75,14 @@ async fn cached(stage: &Stage, at: usize, count: usize) -> Vec<u64> {
     .await
 }
 
-/// A member that answers calls, counts commands, and drops all other streams like release 2c327da.
-struct EarlierMember {
-    _member: Arc<TestMember>,
-    commands: Arc<AtomicUsize>,
-    _serving: AbortOnDropHandle<()>,
-}
-
-impl EarlierMember {
-    async fn join(stage: &Stage) -> Self {
-        let member = Arc::new(TestMember::join(stage, 0).await);
-        let commands = Arc::new(AtomicUsize::new(0));
-        let count = commands.clone();
-        let _serving = member.serve(move |member, mut incoming| {
-            let count = count.clone();
-            async move {
-                match incoming.stream.receive().await? {
-                    Some(OpeningFrame::Call(call)) => {
-                        let reply = member.answer(incoming.peer, call).await;
-                        incoming.stream.send_last(&reply).await?;
-                    }
-                    Some(OpeningFrame::Command(_)) => _ = count.fetch_add(1, Ordering::SeqCst),
-                    _ => {}
-                }
-                Ok(())
-            }
-        });
-        Self {
-            _member: member,
-            commands,
-            _serving,
-        }
-    }
-}
-
 #[tokio::test(start_paused = true)]
-async fn a_large_file_is_shared_in_parts_beside_an_earlier_member() {
+async fn a_large_file_is_shared_in_parts() {
     let stage = stage().await;
     let source = large_source(&stage).await;
-    let _earlier = EarlierMember::join(&stage).await;
-    read_start(&stage.way(0, source.address), "/files/split", &[]).await;
+    read_start(&stage.way(0, source.address), "/files/split").await;
     assert_eq!(cached(&stage, 0, 1).await, [SIZES.part_bytes]);
     assert_eq!(BuiltInLimits::DEFAULT.part_bytes, 128 * MIB);
     assert_eq!(BuiltInLimits::DEFAULT.unsplit_file_bytes_max, 1024 * MIB);
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_large_file_stays_whole_while_a_member_holds_it_so() {
-    let mut stage = stage().await;
-    let source = large_source(&stage).await;
-    stage.stop(1).await;
-    stage.resize(BuiltInLimits {
-        unsplit_file_bytes_max: u64::MAX,
-        ..SIZES
-    });
-    stage
-        .restart(0, &[], |it| it["node"]["role"] = "seed".into())
-        .await;
-    read_start(&stage.way(0, source.address), "/files/whole", &[]).await;
-    assert_eq!(cached(&stage, 0, 1).await, [LARGE_BYTES]);
-
-    // This agent has missed the holder's gossip, and asks the home.
-    stage.resize(SIZES);
-    stage.launch(1).await;
-    stage.ready().await;
-    let before = stage.sum("darter_registry_received_bytes_total").await;
-    read_start(&stage.way(1, source.address), "/files/whole", &[]).await;
-    assert_eq!(cached(&stage, 1, 1).await, [LARGE_BYTES]);
-    let after = stage.sum("darter_registry_received_bytes_total").await;
-    assert_eq!(after, before, "{}", stage.logs());
-
-    read_start(&stage.way(1, source.address), "/files/split", &[]).await;
-    assert_eq!(cached(&stage, 1, 2).await, [SIZES.part_bytes, LARGE_BYTES]);
 }
 
 #[tokio::test(start_paused = true)]
@@ -159,7 +90,7 @@ async fn a_digest_finds_and_removes_the_tasks_of_every_source() {
     let mut stage = stage().await;
     let bytes = vec![7; 100 * KIB as usize];
     let small = digest("sha256", &bytes);
-    let large = digest("sha256", b"large");
+    let large = digest("sha256", &vec![0; LARGE_BYTES as usize]);
     let tag = [("etag", "\"1\"")];
     let source = stage.origin(move |seen| serve(seen, &bytes, &tag)).await;
     for (at, path) in [(0, "/a"), (0, "/b"), (1, "/c")] {
@@ -169,18 +100,15 @@ async fn a_digest_finds_and_removes_the_tasks_of_every_source() {
     }
     let source = large_source(&stage).await;
     let mark = format!("digest={large}");
-    let ranged = digest("sha256", b"ranged");
-    let way = stage.way(0, source.address);
-    let claim = format!("digest={ranged}");
-    let short = [(MARK, &*claim), ("range", "bytes=5000-5999")];
-    wire::get(&way, "/e", &short).await.whole().await;
-    read_start(&way, "/d", &[(MARK, &mark)]).await;
-    cached(&stage, 0, 4).await;
+    let reply = wire::get(&stage.way(0, source.address), "/d", &[(MARK, &mark)]).await;
+    reply.whole().await;
+    let parts = (LARGE_BYTES / SIZES.part_bytes) as usize;
+    cached(&stage, 0, 2 + parts).await;
     stage.restart(0, &[], |_| {}).await;
     stage.ready().await;
     cached(&stage, 1, 1).await;
 
-    for (digest, query, left) in [(small, "?cluster=true", 2), (large, "", 1), (ranged, "", 0)] {
+    for (digest, query, left) in [(small, "?cluster=true", parts), (large, "", 0)] {
         let path = format!("/api/v1/tasks/{digest}");
         let found: Value = ask(stage.agent(0), &path).await;
         let name = found["task"].as_str().unwrap();
@@ -197,43 +125,6 @@ async fn a_digest_finds_and_removes_the_tasks_of_every_source() {
         let gone = wire::get(&admin, &path, &[]).await;
         assert_eq!(gone.status, StatusCode::NOT_FOUND);
     }
-}
-
-#[tokio::test(start_paused = true)]
-async fn an_earlier_member_gets_no_order_for_a_task_of_one_source() {
-    let mut stage = stage().await;
-    let bytes = vec![7; 100 * KIB as usize];
-    let length = bytes.len();
-    let tag = digest("sha256", &bytes).replace("sha256:", "");
-    let list = json!([{"type": "file", "path": "weights", "size": length, "lfs": {"oid": tag}}]);
-    let list = list.to_string();
-    let commit = "a".repeat(40);
-    let respond = move |seen: &SeenRequest| {
-        let headers = [("etag", &*format!("\"{tag}\"")), ("x-repo-commit", &commit)];
-        match &seen.path {
-            path if path.contains("/resolve/") => serve(seen, &bytes, &headers),
-            path if path.contains("/tree/") || path.contains("/paths-info/") => {
-                serve(seen, list.as_bytes(), &[])
-            }
-            _ => {
-                let model = json!({"sha": commit, "siblings": [{"rfilename": "weights"}]});
-                serve(seen, model.to_string().as_bytes(), &[])
-            }
-        }
-    };
-    let hub = stage.origin(respond).await;
-    let url = hub.url("/");
-    stage
-        .restart_all(|config| config["endpoints"] = json!({"hf": url}))
-        .await;
-    let earlier = EarlierMember::join(&stage).await;
-    let words = ["preheat", "--nodes", "all", "hf://org/model"];
-    let output = run(stage.agent(0), &words).await;
-    let said = String::from_utf8_lossy(&output.stderr);
-    assert!(said.contains("an earlier release runs there"), "{said}");
-    // The two smaller tasks are the hub's listing and its description.
-    assert_eq!(cached(&stage, 1, 3).await[2], length as u64);
-    assert_eq!(earlier.commands.load(Ordering::SeqCst), 0);
 }
 
 #[tokio::test(start_paused = true)]

@@ -125,8 +125,8 @@ async fn a_file_is_fetched_once_per_version() {
     }
 
     // The source's headers are kept, and `If-Range` only matches the current version.
-    for (wanted, status, length) in [("\"2\"", 206, 100), ("\"1\"", 200, FILE_BYTES)] {
-        let headers = [("range", "bytes=100-199"), ("if-range", wanted)];
+    for (wanted, status, length) in [("\"2\"", 206, MIB), ("\"1\"", 200, FILE_BYTES)] {
+        let headers = [("range", "bytes=1-1048576"), ("if-range", wanted)];
         let reply = wire::get(&stage.way(0, source.address), "/files/a.whl", &headers).await;
         assert_eq!(
             (

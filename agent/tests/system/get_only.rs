@@ -110,14 +110,15 @@ async fn a_head_opens_no_cached_bytes() {
         let page = wire::get(way, &path, &[("authorization", "Bearer stranger")]).await;
         assert!(page.end().await.bytes.len() < 1000, "{path}");
         let fetched = stage.sum("darter_registry_received_bytes_total").await - before;
-        assert_eq!(fetched, 200_000, "{path} is shared by the two logins");
+        // Only content with a digest is shared by two logins, even if it is called `public`.
+        let copies = if path == "/files/data" { 2 } else { 1 };
+        assert_eq!(fetched, copies * 200_000, "{path}");
     }
     for (path, status) in [("/links/a?token=good", 200), ("/links/a", 403)] {
         assert_eq!(ask(&proxy, Method::GET, path, None).await, status);
     }
     let unfiltered = wire::get(&proxy, "/links/a", &[("darter-file", "")]).await;
     assert_eq!(unfiltered.status, StatusCode::FORBIDDEN);
-    // The check of a range without a filter covers none with one.
     for (token, mark, status) in [
         ("good", "filter=token", 206),
         ("bad", "", 403),
@@ -220,7 +221,10 @@ async fn a_gateways_message_is_no_byte_of_a_blob() {
             })
             .await;
         let way = stage.way(0, registry.address);
-        for (login, expected) in [("Basic reader", 200_018), ("Basic pusher", 0)] {
+        // A long text that names no digest could be a message too, so it is forwarded.
+        let is_binary = kind == "application/octet-stream";
+        let for_reader = if is_binary { 200_018 } else { 18 };
+        for (login, expected) in [("Basic reader", for_reader), ("Basic pusher", 0)] {
             ask(&way, Method::GET, "/v2/app/manifests/1", Some(login)).await;
             let before = stage.sum("darter_client_sent_bytes_total").await;
             for path in &paths {
@@ -250,40 +254,31 @@ async fn a_client_loses_a_file_with_its_get_and_needs_only_one_to_fetch_it() {
                 }
             })
             .await;
-        for expected in [200, 403] {
-            for at in 0..2 {
-                let status = ask(&stage.way(at, source.address), Method::GET, path, login).await;
-                assert_eq!(status, expected, "{path}, {login:?}, node {at}");
-            }
-            sleep(LATER).await;
+        for (at, expected) in [(0, 200), (1, 403), (0, 403)] {
+            let status = ask(&stage.way(at, source.address), Method::GET, path, login).await;
+            assert_eq!(status, expected, "{path}, {login:?}, node {at}");
         }
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_source_without_ranges_gets_one_check_a_minute_by_its_tag() {
+async fn a_source_without_ranges_is_shared_at_one_get_for_each_download() {
     let stage = start(1).await;
     let date = ("date", "Tue, 22 Dec 2026 12:00:00 GMT");
     let modified = ("last-modified", "Mon, 21 Dec 2026 12:00:00 GMT");
-    for (version, has_tag) in [(("etag", "\"1\""), true), (modified, false)] {
+    for version in [("etag", "\"1\""), modified] {
         let source = stage
             .origin(move |seen| {
-                ScriptedReply::Say(if seen.header("if-none-match") == Some(version.1) {
-                    reply(304, &[], b"")
-                } else {
-                    said(seen, reply(200, &[date, version], &[7; 200_000]))
-                })
+                ScriptedReply::Say(said(seen, reply(200, &[date, version], &[7; 200_000])))
             })
             .await;
         let before = stage.sum("darter_client_sent_bytes_total").await;
-        for pause in [LATER, Duration::ZERO, Duration::ZERO] {
+        for _ in 0..3 {
             let way = stage.way(0, source.address);
             assert_eq!(ask(&way, Method::GET, "/files/a", None).await, 200);
-            sleep(pause).await;
         }
         let gets = source.seen().into_iter().filter(|it| it.method == "GET");
-        let are_conditional = Vec::from_iter(gets.map(|it| it.header("if-none-match").is_some()));
-        assert_eq!(are_conditional, [false, has_tag]);
+        assert_eq!(gets.count(), 3);
         let shared = stage.sum("darter_client_sent_bytes_total").await - before;
         assert_eq!(shared, 3 * 200_000);
     }

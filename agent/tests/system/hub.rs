@@ -183,7 +183,7 @@ async fn listings_link_only_to_the_agent() {
         "type": "file",
         "path": "weights",
         "size": FILE_BYTES,
-        "oid": sha256[..40],
+        "oid": FakeHub::git_hash(&weights),
         "lfs": {"oid": sha256},
     });
     assert_eq!(list, json!([entry_without_xet]));

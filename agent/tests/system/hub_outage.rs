@@ -66,7 +66,7 @@ impl GatedHub {
         let token = seen.header(MEMBER[0].0).unwrap_or_default();
         let is_member = token.starts_with(MEMBER[0].1) && !self.is_closed;
         if self.is_down {
-            reply(429, &[], b"")
+            reply(503, &[], b"")
         } else if seen.is_probe() {
             reply(401, &json, b"{}")
         } else if path == "/login" {
@@ -128,6 +128,7 @@ impl GatedHub {
             )
         } else {
             let bytes = content(file, self.version);
+            // Like a mirror's, this tag only looks like git's hash.
             let tag = format!("\"{}\"", &digest("sha256", &bytes)[7..47]);
             right(seen, &bytes, &[("x-repo-commit", &commit), ("etag", &tag)])
         }
@@ -244,7 +245,7 @@ async fn a_preheated_model_loads_by_its_old_name_while_the_hub_hangs() {
         snapshot_of(&stage, 0, OLD_NAME, MEMBER).await.is_ok()
     })
     .await;
-    assert_eq!(snapshot_of(&stage, 0, OLD_NAME, VISITOR).await, Err(429));
+    assert_eq!(snapshot_of(&stage, 0, OLD_NAME, VISITOR).await, Err(503));
 
     hub.lock().unwrap().hanging_requests = usize::MAX;
     let file = format!("{OLD_NAME}/resolve/main/{TOKENIZER}");
@@ -319,11 +320,11 @@ async fn a_model_loads_on_any_node_for_the_clients_that_the_hub_has_let_in() {
                 get(&stage, at, &at_main(CARD), client).await,
                 Ok(content(CARD, 1))
             );
-            assert_eq!(get(&stage, at, &listing_path, client).await, Err(429));
+            assert_eq!(get(&stage, at, &listing_path, client).await, Err(503));
             for file in &FILES[1..] {
                 assert_eq!(
                     get(&stage, at, &at_main(file), client).await,
-                    Err(429),
+                    Err(503),
                     "{file}"
                 );
             }
@@ -345,7 +346,7 @@ async fn a_model_loads_on_any_node_for_the_clients_that_the_hub_has_let_in() {
     hub.lock().unwrap().is_down = true;
     for at in 0..3 {
         wait::until("the refusal is known", async || {
-            get(&stage, at, &config, MEMBER).await == Err(429)
+            get(&stage, at, &config, MEMBER).await == Err(503)
         })
         .await;
     }
@@ -404,7 +405,7 @@ async fn a_login_page_in_the_place_of_a_listing_is_no_grant() {
         get(&stage, 0, &listing, MEMBER).await.is_ok()
     })
     .await;
-    assert_eq!(get(&stage, 0, &listing, stranger).await, Err(429));
+    assert_eq!(get(&stage, 0, &listing, stranger).await, Err(503));
 }
 
 #[tokio::test(start_paused = true)]
@@ -420,5 +421,5 @@ async fn a_listing_that_links_with_one_clients_token_reaches_no_other_client() {
         get(&stage, 1, &config, MEMBER).await.is_ok()
     })
     .await;
-    assert_eq!(get(&stage, 1, &listing, MEMBER).await, Err(429));
+    assert_eq!(get(&stage, 1, &listing, MEMBER).await, Err(503));
 }

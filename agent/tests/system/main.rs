@@ -87,6 +87,7 @@ mod released;
 mod replaced;
 mod responses;
 mod restart;
+mod revalidation;
 mod rights;
 mod rotation;
 mod rules;

@@ -195,45 +195,6 @@ async fn a_layer_survives_token_expiry_on_all_nodes() {
     }
 }
 
-/// Lazy snapshotters read a layer's first bytes, then single files as they are opened.
-#[tokio::test(start_paused = true)]
-async fn a_read_of_two_bytes_costs_one_piece() {
-    // The piece of an excerpt.
-    let piece = 4 * KIB;
-    let plan = StagePlan {
-        agents: 2,
-        layers: vec![32 * MIB],
-        piece_bytes: Some(256 * KIB),
-        ..StagePlan::default()
-    };
-    let stage = Stage::start(plan).await;
-    let layer = stage.image.layers()[0].clone();
-    let path = stage.blob_path(&layer.digest());
-    for (range, start, pieces) in [
-        ("bytes=0-1", 0, 1),
-        ("bytes=20000000-20000001", 20_000_000, 2),
-    ] {
-        let reply = wire::get(&stage.through(0), &path, &[("range", range)]).await;
-        assert_eq!(reply.status, StatusCode::PARTIAL_CONTENT);
-        assert!(reply.whole().await == layer.read(start..start + 2));
-        stage.settled().await;
-        assert_eq!(
-            stage.sent(&layer).body_bytes,
-            pieces * piece,
-            "{range}\n{}",
-            stage.logs()
-        );
-    }
-    // A full pull fetches only those again.
-    stage.pull_all().await;
-    stage.settled().await;
-    assert!(
-        stage.sent(&layer).repeated_bytes() <= 2 * piece,
-        "{:?}",
-        stage.sent(&layer).served
-    );
-}
-
 /// containerd 2 reads a layer in chunks. It requests an open-ended range for each and disconnects
 /// at the chunk's end.
 #[tokio::test(start_paused = true)]

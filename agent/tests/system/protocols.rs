@@ -157,8 +157,9 @@ async fn a_redirects_target_may_pause_the_agent_or_close_the_repository() {
         ([403, 302], "a", &*unknown, 307),
         ([403, 502], "a", "manifests/1", 502),
         ([200, 302], "b", "manifests/1", 200),
-        ([429, 302], "b", "manifests/1", 200),
-        ([429, 302], "b", "manifests/1", 200),
+        // A rate limit is no outage, so the client is sent to meet it.
+        ([429, 302], "b", "manifests/1", 302),
+        ([429, 302], "b", "manifests/1", 302),
         ([429, 302], "b", &*unknown, 307),
     ] {
         for (status, now) in statuses.iter().zip(world) {

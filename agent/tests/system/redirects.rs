@@ -46,11 +46,12 @@ async fn a_moved_redirect_leads_to_the_new_file_and_a_new_signature_to_the_cache
     // `{v}` is the version, `{n}` differs in each redirect, and `{store}` has only that version.
     for location in [
         "/v{v}/file",
-        "/file?name=v{v}&token={n}",
+        "/file?tokenizer=v{v}",
+        "/file?token=v{v}&Expires={n}&Signature={n}",
         "/v{v}/file?X-Amz-Date={n}&X-Amz-Signature={n}",
         "/v{v}/file?visit={n}",
         "/again/v{v}/file",
-        "{store}/file?Expires={n}&sig={n}",
+        "{store}/file?Expires={n}&Signature={n}",
     ] {
         let current = Arc::new(AtomicUsize::new(0));
         let version = current.clone();

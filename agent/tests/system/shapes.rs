@@ -76,10 +76,11 @@ async fn an_image_of_127_layers_arrives_except_for_a_corrupt_one() {
         stage.try_pull(0).await.is_ok()
     })
     .await;
-    // The manifest authorizes all layers.
+    // Each of the two nodes checks each layer and the config once.
     let heads = stage.registry.stats().blob_access_checks();
     stage.pull_all().await;
-    assert_eq!(stage.settled().await.blob_access_checks(), heads);
+    let checks = stage.settled().await.blob_access_checks() - heads;
+    assert_eq!(checks, 2 * (LAYERS_MAX as u64 + 1));
     for agent in stage.agents() {
         crate::wait::until("everything is published", async || {
             // The config and the manifest count too.
@@ -96,11 +97,12 @@ fn gigantic(range: std::ops::Range<u64>) -> Bytes {
 
 fn gigantic_registry(seen: &SeenRequest) -> ScriptedReply {
     let length = GIGANTIC_BYTES.to_string();
+    let tag = ("etag", "\"1\"");
     let Some(range) = seen.range() else {
         assert_eq!(seen.method, "HEAD", "all of it is asked for at once");
         return ScriptedReply::Say(reply(
             200,
-            &[("content-length", &length), ("accept-ranges", "bytes")],
+            &[("content-length", &length), ("accept-ranges", "bytes"), tag],
             b"",
         ));
     };
@@ -110,7 +112,7 @@ fn gigantic_registry(seen: &SeenRequest) -> ScriptedReply {
         "{range:?} is asked for at once"
     );
     let content = format!("bytes {}-{}/{length}", range.start, range.end - 1);
-    let bytes = reply(206, &[("content-range", &content)], &gigantic(range));
+    let bytes = reply(206, &[("content-range", &content), tag], &gigantic(range));
     ScriptedReply::Dribble {
         bytes,
         step: GIGANTIC_STEP_BYTES,
@@ -135,10 +137,9 @@ pub(crate) fn memory_peak(agent: &AgentProcess) -> u64 {
     bytes("VmHWM:") - bytes("RssFile:") + SHIPPED_BYTES_MAX
 }
 
-/// No client reads the whole blob, so its digest is never verified. A client that reads ranges has
-/// to verify the whole itself.
+/// The ranges are those of a file, because a layer's range would start a whole download.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn ranges_of_a_ten_gibibyte_blob_are_read_on_demand() {
+async fn ten_gibibytes_are_read_on_demand() {
     let stage = stage().await;
     let registry = stage.origin(gigantic_registry).await;
     let way = |at: usize| stage.way(at, registry.address);
@@ -153,22 +154,22 @@ async fn ranges_of_a_ten_gibibyte_blob_are_read_on_demand() {
     for (at, range, expected) in [
         (
             0,
-            format!("bytes={far}-{}", far + 3 * MIB - 1),
-            far..far + 3 * MIB,
+            format!("bytes={far}-{}", far + 9 * MIB - 1),
+            far..far + 9 * MIB,
         ),
         (
             1,
             format!("bytes={}-", GIGANTIC_BYTES - 2 * MIB),
             GIGANTIC_BYTES - 2 * MIB..GIGANTIC_BYTES,
         ),
-        (0, "bytes=-5".to_owned(), GIGANTIC_BYTES - 5..GIGANTIC_BYTES),
         (
             1,
-            "bytes=4294967295-4294967296".to_owned(),
-            4_294_967_295..4_294_967_297,
+            "bytes=4290772992-4299161599".to_owned(),
+            (4 << 30) - 4 * MIB..(4 << 30) + 4 * MIB,
         ),
     ] {
-        let part = wire::get(&way(at), &path, &[("range", &range)]).await;
+        let headers = [("darter-file", ""), ("range", &range)];
+        let part = wire::get(&way(at), "/gigantic", &headers).await;
         assert_eq!(
             part.status,
             StatusCode::PARTIAL_CONTENT,

@@ -49,9 +49,9 @@ const PARTIAL_BYTES: u64 = 1 << 20;
 /// The length of [`MIDSTATES`], which has four such pieces.
 const MIDSTATES_BYTES: u64 = 1 << 20;
 
-/// The length of [`SKIMMED`], and the range that is read.
+/// The length of [`SKIMMED`], and the range that is read. It includes one piece of 256 KiB.
 const SKIMMED_BYTES: u64 = 4 << 20;
-const SKIMMED_RANGE: Range<u64> = 300_000..301_000;
+const SKIMMED_RANGE: Range<u64> = 200_000..530_000;
 
 /// The length of a journal with the proofs of three pieces, and of four. Midstates follow them.
 const PARTIAL_JOURNAL_BYTES: u64 = 32 + 3 * 164;
@@ -187,19 +187,13 @@ pub(crate) async fn fetched_again(
         let is_cached = match *kind {
             LARGE => {
                 let length = content.bytes.length;
-                for range in [0..100, length - (2 << 20)..length - 1] {
+                for range in [0..2 << 20, length - (2 << 20)..length - 1] {
                     content.fetch_range(node, range).await?;
                 }
                 content.bytes.take_copies() == 0.0
             }
             PARTIAL => content.cost(node).await? <= 0.25,
-            // The stored piece serves the same range, or else shortens the whole download.
-            SKIMMED => {
-                content.fetch_range(node, SKIMMED_RANGE).await?;
-                let for_range = content.bytes.take_copies();
-                content.fetch(node).await?;
-                for_range == 0.0 || for_range + content.bytes.take_copies() < 1.0
-            }
+            SKIMMED => content.cost(node).await? <= 15.0 / 16.0,
             UNNAMED_IMAGE => content.cost(node).await? < SAMPLES_MAX,
             hold::FOLDER | hold::IMAGE => hold::is_whole(node, kind, &content).await?,
             KEPT => keeper_count(node).await? == 1 && content.cost(node).await? == 0.0,

@@ -22,6 +22,9 @@ use tokio::task::JoinSet;
 
 use chaos_support::server::{self, parse_range};
 
+/// The length of each end that an agent compares with its cached file.
+const END_BYTES: u64 = 16 << 10;
+
 /// The address that the agents' configuration names.
 pub(crate) const NAMED: &str = "127.0.0.250:5000";
 
@@ -207,8 +210,9 @@ fn counted(sample: &Arc<SampleBytes>, range: Range<u64>) -> BoxStream<'static, B
     let stall_at = sample.stall_at.load(Ordering::SeqCst).max(range.start);
     let chunks = sample.chunks(range.start..range.end.min(stall_at));
     let sample = sample.clone();
-    // The first byte alone checks a client's right, as a HEAD does.
-    let is_content = u64::from(range != (0..1));
+    // The first byte alone checks a client's right, and the two ends revalidate a file.
+    let last_end = sample.length.saturating_sub(END_BYTES)..sample.length;
+    let is_content = u64::from(![0..1, 0..END_BYTES, last_end].contains(&range));
     let count = move |chunk: &Bytes| {
         sample
             .sent

@@ -87,7 +87,7 @@ pub enum Action {
     StartRun {
         /// The new run.
         run: RunId,
-        /// The pieces to request, or the span in which the short ranges lie.
+        /// The pieces to request.
         pieces: PieceRange,
     },
     /// Read the next pieces of a run's response. Store them together, unless the response stalls

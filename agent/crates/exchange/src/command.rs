@@ -18,9 +18,7 @@ use darter_common::labels::LabelSelector;
 use darter_common::sizes::BuiltInLimits;
 use darter_store::{Removal, Store};
 use darter_swarm::times;
-use darter_swarm::wire::{
-    Command, CommandReply, HoldQuery, HoldReport, HoldState, MemberName, OpeningFrame,
-};
+use darter_swarm::wire::{Command, CommandReply, HoldQuery, HoldReport, HoldState, OpeningFrame};
 use darter_tracker::{NodeId, TaskId};
 use darter_transport::{NetError, Transport};
 use futures_util::FutureExt as _;
@@ -198,7 +196,6 @@ impl Commander {
         on_done: impl Fn(),
     ) -> CommandReport {
         let mut commands = Vec::new();
-        let mut works_on_release_0_1_0 = true;
         for &(whole_task, length) in tasks {
             let stored_as = match self.store.peek(&whole_task) {
                 Some((_geometry, stored_pieces)) if stored_pieces.is_full() => {
@@ -206,38 +203,12 @@ impl Commander {
                 }
                 _ => whole_or_part_tasks(whole_task, length, &self.built_in_limits),
             };
-            // darter's release 0.1.0 cannot use parts. It also misreads the ID of a blob that is
-            // shared only among the clients of one upstream. Such an ID combines the SHA-256 digest
-            // that the upstream claims with a hash of the upstream (`TaskId::claimed`), and release
-            // 0.1.0 takes it for a SHA-512 digest.
-            let id_as_digest = *whole_task.digest();
-            let id_includes_upstream = whole_task
-                .content()
-                .is_some_and(|content_digest| content_digest != id_as_digest);
-            works_on_release_0_1_0 &= stored_as.len() == 1 && !id_includes_upstream;
             let fetch = |(task, length)| Command::Fetch { task, length };
             commands.extend(stored_as.into_iter().map(fetch));
         }
         let commands = &commands;
         let on_done = &on_done;
         let fetch_on = move |member: Member| async move {
-            // The commands must not go to release 0.1.0 if it would misread them. That release does
-            // not know `OpeningFrame::RequestMemberName`, so that request serves as a test of the
-            // member's release.
-            if !works_on_release_0_1_0 {
-                let reply_timeout = times::STALE;
-                let member_name = members::ask(
-                    &self.transport,
-                    member,
-                    OpeningFrame::RequestMemberName,
-                    reply_timeout,
-                );
-                match member_name.await {
-                    MemberResponse::Replied(MemberName { .. }) => {}
-                    MemberResponse::Unsupported => return MemberResponse::Unsupported,
-                    MemberResponse::NoResponse => return MemberResponse::NoResponse,
-                }
-            }
             let requests = commands
                 .iter()
                 .map(|command| self.send_command(member, *command));
@@ -434,10 +405,9 @@ mod tests {
         }
     }
 
-    /// `OpeningFrame` as the first build of release 0.1.0 (commit 7d49ef7) decodes it. Unlike the
-    /// later build of that release, it has no variant for commands.
+    /// `OpeningFrame` as a member decodes it that knows no commands.
     #[derive(Debug, serde::Deserialize)]
-    enum LegacyOpeningFrame {
+    enum FrameWithoutCommands {
         _Call,
         _Session,
         _Piece,
@@ -481,7 +451,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn old_release_is_distinguished_from_failure() {
+    async fn an_unknown_request_is_distinguished_from_failure() {
         for mode in [TransportMode::Quic, TransportMode::Tcp] {
             let (own_transport, me) = member(1, mode);
             let (old_transport, old_member) = member(2, mode);
@@ -500,7 +470,7 @@ mod tests {
             };
             let run_old_member = async {
                 let mut stream = old_transport.accept().await.unwrap().stream;
-                stream.receive::<LegacyOpeningFrame>().await.unwrap_err();
+                stream.receive::<FrameWithoutCommands>().await.unwrap_err();
                 drop(stream);
                 std::future::pending::<()>().await;
             };

@@ -51,6 +51,7 @@
 //!   *per-upstream copies*, each of which is shared only among the clients of one upstream, or of
 //!   one repository of an untrusted registry.
 //! - `cached_bytes` reads a few bytes of the cluster's copy, to compare them with the upstream's.
+//! - `migration` reuses the short ranges in the caches of earlier releases.
 //! - `in_memory` writes a small blob to the cache without a pull, when the proxy already has its
 //!   bytes in memory.
 //! - `held_files` serves blobs to peers from the files of held folders.
@@ -78,6 +79,7 @@ mod history;
 mod in_memory;
 mod integrity;
 mod live;
+mod migration;
 mod names;
 mod no_cache;
 mod open;

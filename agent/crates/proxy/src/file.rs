@@ -17,6 +17,8 @@ mod earlier;
 mod ends;
 pub(crate) mod name;
 
+use std::ops::ControlFlow::{self, Break, Continue};
+
 use darter_common::headers::list_elements;
 use darter_common::metrics::MissReason;
 use darter_common::quirks::Quirk;
@@ -42,6 +44,10 @@ use crate::{open, range};
 /// usually data that many nodes need, and so is shared anyway.
 const BYPASSED_TEXT_BYTES_MAX: u64 = 64 << 20;
 
+/// Shorter ranges are forwarded. One request for them is cheaper than the three that check a cached
+/// file.
+const SWARM_RANGE_BYTES_MIN: u64 = 1 << 20;
+
 /// Conditional headers left to the upstream. The agent itself evaluates `If-Match` and `If-Range`,
 /// against the version that the access check has found.
 const UPSTREAM_CONDITIONS: [HeaderName; 3] =
@@ -64,11 +70,8 @@ impl Adapter for FileAdapter<'_> {
             // from `darter get`, a preheat, a rule, or a link in a package index.
             let hints = &client_request.hints;
             let bypass = async |reason| {
-                let reply = services
-                    .forwarder
-                    .forward(client_request, Some(reason))
-                    .await?;
-                Ok(reply.into())
+                let reply = services.forwarder.forward(client_request, Some(reason));
+                Ok(reply.await?.into())
             };
             let redirect_key = |path: &str| {
                 blake3::hash(format!("{}{path}", client_request.contacted_server).as_bytes())
@@ -91,25 +94,16 @@ impl Adapter for FileAdapter<'_> {
             {
                 return bypass(MissReason::Unusual).await;
             }
-            if requested.bytes_max() < open::SWARM_FILE_BYTES_MIN {
+            // These are the request's properties that affect how the swarm serves it, such as
+            // whether the client may be resuming a download.
+            let intent = client_request.read_intent();
+            let is_download = requested.bytes_max() == u64::MAX || intent.resumes_with_closed_range;
+            if !is_download && requested.bytes_max() < SWARM_RANGE_BYTES_MIN {
                 return bypass(MissReason::Small).await;
             }
-            let access_result = match access::describe(services, &client_request.upstream_request)
-                .await
-            {
-                Some(access_result) => access_result,
-                None => {
-                    // The link may work only once, so the first GET is the client's own. Its
-                    // response is dropped if a second GET shows that the file can be shared.
-                    let own_response = bypass(MissReason::Unusual).await?;
-                    let by_get = true;
-                    match check_file(&services.upstream, &client_request.upstream_request, by_get)
-                        .await
-                    {
-                        granted @ AccessResult::Granted { .. } => granted,
-                        _ => return Ok(own_response),
-                    }
-                }
+            let access_result = match check_access(services, client_request).boxed().await? {
+                Continue(access_result) => access_result,
+                Break(own_reply) => return Ok(own_reply.into()),
             };
             let (length, mut headers) = match access_result {
                 AccessResult::Granted { length, headers } => (Some(length), headers),
@@ -180,7 +174,7 @@ impl Adapter for FileAdapter<'_> {
             }
             let mut is_access_proven = false;
             if let (Some(named), Some(length), None) = (task, length, digest) {
-                match ends::compare(services, &upstream_request, named, length)
+                match ends::compare(services, &upstream_request, named, length, is_download)
                     .boxed()
                     .await
                 {
@@ -206,9 +200,7 @@ impl Adapter for FileAdapter<'_> {
             };
             let content = Content {
                 kind: ContentKind::File,
-                // These are the request's properties that affect how the swarm serves it, such as
-                // whether the client may be resuming a download.
-                intent: client_request.read_intent(),
+                intent,
                 upstream_request,
                 task,
                 digest,
@@ -230,6 +222,30 @@ impl Adapter for FileAdapter<'_> {
             }
             Ok(reply.into())
         })
+    }
+}
+
+/// Asks the upstream to describe the file. Breaks with the reply to the client's own request if
+/// that had to be sent, and the file cannot be shared.
+async fn check_access(
+    services: &Services,
+    client_request: &ClientRequest,
+) -> Result<ControlFlow<Reply, AccessResult>, Failure> {
+    let request = &client_request.upstream_request;
+    if let Some(access_result) = access::describe(services, request).await {
+        return Ok(Continue(access_result));
+    }
+    // The link may work only once, so the first GET is the client's own. Its response is dropped if
+    // a second GET shows that the file can be shared.
+    let miss = Some(MissReason::Unusual);
+    let own_reply = services.forwarder.forward(client_request, miss).await?;
+    if own_reply.response.status().is_client_error() {
+        return Ok(Break(own_reply));
+    }
+    let by_get = true;
+    match check_file(&services.upstream, request, by_get).await {
+        granted @ AccessResult::Granted { .. } => Ok(Continue(granted)),
+        _ => Ok(Break(own_reply)),
     }
 }
 

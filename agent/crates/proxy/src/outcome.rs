@@ -271,8 +271,8 @@ pub enum Refusal {
          loopback: set endpoints.listen to serve them to other clients, such as pods"
     )]
     EndpointsNotOnThisPort,
-    /// The request has more than `range::RANGES_MAX` ranges, or several ranges of a blob that the
-    /// cluster cannot serve in one response. The client can request the ranges one at a time.
+    /// The request has more than `range::RANGES_MAX` ranges, or several ranges of a blob in a
+    /// `shared` repository. The client can request the ranges one at a time.
     #[error(
         "the request has too many ranges, or several ranges of a blob that the cluster cannot \
          serve in one response: request one range at a time"

@@ -7,7 +7,7 @@
 //!
 //! The encoded midstates of one piece are a *record*. A new record is only in memory, and is lost
 //! if the blob's files are closed before it is saved. Records are saved at the end of the blob's
-//! journal, after the proofs. Earlier releases of darter do not read that far.
+//! journal, after the proofs.
 //!
 //! Each piece has a fixed slot in the journal for its record: the state before each eighth of the
 //! piece, the final state, a little-endian CRC-32 of the piece's bytes (0 unless the piece belongs

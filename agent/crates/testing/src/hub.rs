@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 
+use aws_lc_rs::digest::{Context, SHA1_FOR_LEGACY_USE_ONLY};
 use serde_json::{Value, json};
 
 use crate::answers::{digest, right};
@@ -13,7 +14,7 @@ use crate::server::{SeenRequest, reply};
 /// Files from this length on are in Git LFS, so the hub knows their SHA-256.
 const LFS_BYTES_MIN: usize = 256 << 10;
 
-/// The hexadecimal digits of a commit, and of git's name for a file.
+/// The hexadecimal digits of a commit.
 const GIT_HASH_DIGITS: usize = 40;
 
 const JSON: (&str, &str) = ("content-type", "application/json");
@@ -42,13 +43,23 @@ impl ModelFile {
         self.bytes.len() >= LFS_BYTES_MIN
     }
 
-    /// Returns what stands for git's name of the file.
-    fn git_hash(&self) -> &str {
-        &self.sha256[..GIT_HASH_DIGITS]
+    /// Returns git's name of the file.
+    fn git_hash(&self) -> String {
+        FakeHub::git_hash(&self.bytes)
     }
 }
 
 impl FakeHub {
+    /// Returns git's name for a file with these bytes.
+    #[must_use]
+    pub fn git_hash(bytes: &[u8]) -> String {
+        let mut hasher = Context::new(&SHA1_FOR_LEGACY_USE_ONLY);
+        hasher.update(format!("blob {}\0", bytes.len()).as_bytes());
+        hasher.update(bytes);
+        let hash = hasher.finish();
+        String::from_iter(hash.as_ref().iter().map(|byte| format!("{byte:02x}")))
+    }
+
     /// Returns the hash of the commit with this number. The first commit has the number 0.
     #[must_use]
     pub fn commit(number: usize) -> String {

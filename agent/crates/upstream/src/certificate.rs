@@ -23,12 +23,9 @@ pub struct ClientCertificate {
 
 /// Identifies a client certificate among the credentials of a request. `Debug` does not show it.
 ///
-/// It is a hash that includes the private key, so that no client can compute it. That matters
-/// because the module `stored_form` encodes the ID as the header `darter-client-certificate`. That
-/// header goes into the hash that identifies a request's credentials in facts, and into the
-/// requests that pass to a successor. An agent of an earlier release, without client certificates,
-/// does not remove the header from a client's request. A client that knew the ID could send the
-/// header to such an agent, and its request would look like one with the node's certificate.
+/// It is a hash that includes the private key, so that no client can compute it. The module
+/// `stored_form` encodes it as a header, which goes into the hash that identifies a request's
+/// credentials in facts, and into the requests that pass to a successor.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub struct CertificateId(blake3::Hash);
 

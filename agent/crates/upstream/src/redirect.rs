@@ -319,7 +319,9 @@ impl Upstream {
         let mut headers = request.headers.clone();
         headers::strip_hop_by_hop(&mut headers);
         let hop = self.first_hop(&request.sent_url(), &request.auth)?;
-        let allows_plain_http = false;
+        // A runtime would follow such a redirect itself, and checks the blob's bytes.
+        let allows_plain_http = RegistryPath::parse(request.url.path())
+            .is_some_and(|path| path.is_blob_or_manifest() && !path.is_manifest());
         let hop = self.next_hop(hop, redirect_headers, allows_plain_http, &mut headers)?;
         let purpose = Purpose::of_forwarded_read(&request.url);
         self.follow_redirects(purpose, allows_plain_http, method, hop, headers)

@@ -219,13 +219,12 @@ impl UpstreamRequest {
         }
     }
 
-    /// Returns whether a redirect may lead from HTTPS to HTTP. It may for the content of a registry
-    /// or a hub's storage that a digest verifies, since their clients follow it too. The client of
-    /// any other file may refuse to send a signed URL in the clear.
+    /// Returns whether a redirect may lead from HTTPS to HTTP. It may for a registry's content,
+    /// since runtimes follow it too. The client of a file may refuse to send a signed URL in the
+    /// clear.
     pub(super) fn may_redirect_to_plain_http(&self) -> bool {
-        let is_registry =
-            RegistryPath::parse(self.url.path()).is_some_and(|path| path.is_blob_or_manifest());
-        self.version.is_none() && (is_registry || self.redirects_to_storage)
+        self.version.is_none()
+            && RegistryPath::parse(self.url.path()).is_some_and(|path| path.is_blob_or_manifest())
     }
 }
 

@@ -4,7 +4,7 @@
 //! - the hashes that name stored facts and files;
 //! - the requests and sealed credentials that pass to the successor in a hot restart.
 //!
-//! That data must stay compatible with release 0.4.0, so the encoding must not change.
+//! That data outlasts an upgrade, so the encoding must not change.
 //!
 //! | what the `Auth` has | header |
 //! |---|---|

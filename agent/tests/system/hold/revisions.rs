@@ -66,7 +66,8 @@ async fn patterns_select_the_files_and_their_absence_gets_advice() {
     entry["include"] = json!(["*.gguf"]);
     hold(&mut stage, &entry).await;
     says(&stage, "model", "select none of the 5 files").await;
-    assert!(read(&folder(&stage, 0, "model")) == selected);
+    // New pods wait, because the folder is not what the entry names.
+    assert!(!folder(&stage, 0, "model").exists());
 }
 
 #[tokio::test(start_paused = true)]

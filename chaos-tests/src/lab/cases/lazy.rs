@@ -19,8 +19,12 @@ pub(super) const STARGZ: &[&str] = &["/opt/darter-lab/stargz/bin/stargz", "pytho
 
 const SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/recipes/lazy.sh");
 
-/// Limit on the traffic of all hosts with agents, as a multiple of that of the host without.
-const COST_MAX: f64 = 1.5;
+/// Limit on the traffic of all hosts with agents, as a multiple of that of the host without plus
+/// one whole layer.
+const COST_MAX: f64 = 1.05;
+
+/// The length of a layer: `lazy.sh` writes 3,000 random files of 32 kB on average.
+const LAYER_MEGABYTES: f64 = 96.0;
 
 const DEADLINE: Duration = Duration::from_secs(180);
 
@@ -85,7 +89,7 @@ impl<'a> LazyScene<'a> {
         let between = self.registry.sent().await?;
         for agent in &self.cluster.agents {
             self.run(&agent.host, Some("127.0.0.1:65001"), step).await?;
-            // The next host finds the ranges in a cache, and not in a running pull.
+            // The next host finds the whole layer in a cache.
             let is_idle = || async {
                 agent
                     .metrics()
@@ -103,10 +107,8 @@ impl<'a> LazyScene<'a> {
             "one host directly: {:.1} MB in {} GETs of blobs; four with agents: {:.1} MB in {}",
             direct.0, direct.1, shared.0, shared.1
         );
-        ensure!(
-            shared.0 <= direct.0 * COST_MAX && shared.1 <= direct.1 * COST_MAX,
-            "{figures}"
-        );
+        let megabytes_max = (direct.0 + LAYER_MEGABYTES) * COST_MAX;
+        ensure!(shared.0 <= megabytes_max, "{figures}");
         Ok(figures)
     }
 }

@@ -17,6 +17,7 @@ use darter_store::Removal;
 use darter_tracker::{Bitmap, Geometry, TaskId};
 use tokio::task::spawn_blocking;
 
+use super::migration;
 use super::parts::parts_of;
 use super::pulls::Pulls;
 
@@ -76,7 +77,9 @@ impl Pulls {
         let store = &self.context.store;
         let with_copies = self.task_and_per_upstream_copies(original);
         let parts = with_copies.iter().flat_map(|task| self.stored_parts(*task));
-        let tasks = parts.chain(with_copies.iter().copied());
+        let excerpts = with_copies.iter().map(migration::excerpt_of);
+        let excerpts = excerpts.filter(|excerpt| store.peek(excerpt).is_some());
+        let tasks = parts.chain(excerpts).chain(with_copies.iter().copied());
         let removals: Vec<_> = tasks
             .map(|task| store.remove_unless_in_use(&task))
             .collect();

@@ -284,7 +284,11 @@ impl Planner<'_> {
             Some(Resumption::ShortFinal) => Ok(known.has_bytes_before_range),
             Some(Resumption::OpenEnded) if read.is_long(self.built_in_limits) => Ok(true),
             // This is more likely the last tensor of a large model, or its last chunk.
-            Some(Resumption::Closed) if form == Form::Parts => Ok(false),
+            Some(Resumption::Closed)
+                if form == Form::Parts && read.is_long(self.built_in_limits) =>
+            {
+                Ok(false)
+            }
             Some(_) => self.ask(Question::MayHaveServedEarlierBytes),
         }
     }

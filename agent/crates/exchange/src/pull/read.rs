@@ -15,6 +15,7 @@ use super::clients::PullClient;
 use super::error::PullError;
 use super::forms::{PlannedRange, RequestedBlob};
 use super::integrity::wrong_bytes;
+use super::migration;
 use super::plan::{Check, Form};
 use super::pull_reader::PullReader;
 use super::pulls::Pulls;
@@ -40,6 +41,7 @@ pub async fn open(pulls: Arc<Pulls>, request: BlobRequest) -> Result<BlobStream,
         return Err(PullError::declined("it is too long"));
     }
     let blob = RequestedBlob::new(pulls, request);
+    migration::adopt_excerpt(&blob).await;
     let mut ranges = match plan_ranges(&blob).await {
         Ok(ranges) => ranges,
         Err(error) => {

@@ -99,9 +99,7 @@ impl RuntimeBlobSharer {
                 && !sharer.rejected.contains(&task)
                 && sharer.share(blob).await
             {
-                // The home's search for holders may have ended before the import did, and a home
-                // that runs an earlier release may not search at all. So this node tells the home
-                // that it has the blob.
+                // The home's search for holders may have ended before the import did.
                 let pulls = sharer.pulls.clone();
                 let announce = async move { pulls.register_with_current_home(task).await };
                 sharer.pulls.running.spawn(announce);

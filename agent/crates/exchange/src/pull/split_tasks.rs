@@ -21,8 +21,8 @@ const FILE: SavedFile = SavedFile {
 
 /// The limit on the listed tasks. To make room, the oldest small task is forgotten, so that many
 /// small tasks do not displace a large one. A task is *small* if it is at most two parts long. If
-/// no task is small, the oldest of all is forgotten. The parts of a forgotten task
-/// can no longer be found by its digest.
+/// no task is small, the oldest of all is forgotten. The parts of a forgotten task can no longer be
+/// found by its digest.
 const SPLIT_TASKS_MAX: usize = 4096;
 
 /// The split tasks, oldest first. The module `by_digest` adds only tasks whose content has a known

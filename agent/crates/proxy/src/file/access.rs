@@ -101,9 +101,7 @@ pub(super) async fn confirm_read_access(
         if let Ok(Some(granted_at)) = timeout(NOTE_TIMEOUT, note.clone()).await {
             return Some(granted_at);
         }
-        // There is no note yet, or the home is slow or dead. So the upstream is asked too. The wait
-        // for the note continues, because the URL may work only once. If another member has used
-        // it, the upstream refuses it now, and only the note can prove access.
+        // There is no note yet, or the home is slow or dead. So the upstream is asked too.
         tokio::select! {
             Some(granted_at) = note => Some(granted_at),
             Some(granted_at) = read_first_byte(services, file) => Some(granted_at),

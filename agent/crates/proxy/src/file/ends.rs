@@ -2,8 +2,8 @@
 //!
 //! A validator does not show every change: nginx makes its `ETag` from the length and the date,
 //! which a reproducible build keeps. If the cluster's copy has other ends, the file gets a task
-//! whose name includes the upstream's ends. A file that the cluster lacks needs no comparison, so a
-//! link that works only once is left for its download.
+//! whose name includes the upstream's ends. The download of a file that the cluster lacks needs no
+//! comparison, so a link that works only once is left for that download.
 
 use std::ops::Range;
 
@@ -22,7 +22,7 @@ use crate::open::SWARM_FILE_BYTES_MIN;
 /// The length of each end. It reaches past the 10 KiB of zeros with which tar pads an archive.
 const END_BYTES: u64 = 16 << 10;
 
-/// How many tasks are tried. A further one is needed only if a damaged response has filled the last.
+/// How many tasks are tried. The third is needed only if a damaged response has filled the second.
 const TASKS_MAX: usize = 3;
 
 /// The first and the last bytes, where they are known.
@@ -37,19 +37,25 @@ pub(super) enum Comparison {
     Failed,
 }
 
-/// Finds the task that has the upstream's present bytes, beginning with `task`.
+/// Finds the task that has the upstream's present bytes, beginning with `task`. `is_download` says
+/// that the client reads on to the file's end.
 pub(super) async fn compare(
     services: &Services,
     request: &UpstreamRequest,
     mut task: TaskId,
     length: u64,
+    is_download: bool,
 ) -> Comparison {
     if length < SWARM_FILE_BYTES_MIN {
         return Comparison::NothingCached;
     }
     let mut cached = cached_ends(services, request, task, length).await;
     if cached == Some([None, None]) {
-        return Comparison::NothingCached;
+        if is_download {
+            return Comparison::NothingCached;
+        }
+        // A range from the middle stores no end to compare later, so the ends go into the name.
+        cached = None;
     }
     let Some(current) = upstream_ends(services, request, length).await else {
         return Comparison::Failed;

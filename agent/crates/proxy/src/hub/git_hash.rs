@@ -1,13 +1,22 @@
 //! Verifies a hub's file that is not in LFS. Its entity tag is git's SHA-1 of it, which a task's ID
 //! cannot hold, so the proxy reads the cluster's whole copy before it serves any of it.
+//!
+//! A mirror's tag may only look like such a hash. So after a mismatch the hub is asked again, and
+//! if it repeats the bytes, the file counts as one without a digest.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use aws_lc_rs::digest::{Context, SHA1_FOR_LEGACY_USE_ONLY};
-use darter_exchange::pull::{BlobRequest, CorruptionEvidence, PullError, ReadIntent};
-use futures_util::TryStreamExt as _;
+use bytes::Bytes;
+use darter_exchange::pull::{BlobRequest, CorruptionEvidence, ReadIntent};
+use darter_upstream::{Upstream, UpstreamRequest};
+use futures_util::{Stream, TryStreamExt as _};
 use http::header::ETAG;
+use http::{Method, StatusCode};
+use http_body_util::BodyExt as _;
 use tokio::time::timeout;
+use tracing::Instrument as _;
 
 use super::file_url;
 use super::metadata::HubFile;
@@ -17,14 +26,13 @@ use crate::adapter::{Content, Services};
 /// ten seconds without a byte.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(8);
 
-/// After a mismatch, the file is fetched once more.
+/// A wrong copy is fetched once more.
 const ATTEMPTS: usize = 2;
 
-/// Hashes a file as git does, to compare it with the hub's entity tag.
-#[derive(Clone)]
+/// The hash that a file's entity tag claims.
 pub(super) struct GitHash {
     expected: String,
-    hasher: Context,
+    length: u64,
 }
 
 impl GitHash {
@@ -32,21 +40,32 @@ impl GitHash {
     pub(super) fn of(file: &HubFile) -> Option<Self> {
         let tag = file.headers.get(ETAG)?.to_str().ok()?.trim_matches('"');
         let is_hash = tag.len() == 40 && tag.bytes().all(|byte| byte.is_ascii_hexdigit());
-        if !is_hash || file_url::named_commit(&file.headers) == Some(tag) {
-            return None;
-        }
-        let mut hasher = Context::new(&SHA1_FOR_LEGACY_USE_ONLY);
-        hasher.update(format!("blob {}\0", file.length).as_bytes());
-        let expected = tag.to_ascii_lowercase();
-        Some(Self { expected, hasher })
+        (is_hash && file_url::named_commit(&file.headers) != Some(tag)).then(|| Self {
+            expected: tag.to_ascii_lowercase(),
+            length: file.length,
+        })
     }
 
-    /// Returns whether the file matches if it ends with `rest`.
-    pub(super) fn matches(mut self, rest: &[u8]) -> bool {
-        self.hasher.update(rest);
-        let hash = self.hasher.finish();
-        let hex = hash.as_ref().iter().map(|byte| format!("{byte:02x}"));
-        hex.collect::<String>() == self.expected
+    /// Calls `accept` if `body` is the file. After a mismatch, that is decided in the background.
+    pub(super) fn accept_if_right(
+        self,
+        body: &[u8],
+        upstream: Arc<Upstream>,
+        request: UpstreamRequest,
+        accept: impl FnOnce() + Send + 'static,
+    ) {
+        let mut hasher = self.hasher();
+        hasher.update(body);
+        let hash = hex(hasher);
+        if hash == self.expected {
+            return accept();
+        }
+        let compare = async move {
+            if self.hash_at_hub(&upstream, &request).await == Some(hash) {
+                accept();
+            }
+        };
+        tokio::spawn(timeout(CHECK_TIMEOUT, compare).in_current_span());
     }
 
     /// Downloads `content` through the swarm, and returns whether the cached copy is right. All
@@ -64,22 +83,63 @@ impl GitHash {
             },
             ..BlobRequest::whole(task, length, content.upstream_request.clone())
         };
+        let blobs = || services.blobs.clone();
         let attempts = async {
             for _ in 0..ATTEMPTS {
-                let mut chunks = services.blobs.clone().open(request.clone()).await?;
-                let mut hash = self.clone();
-                while let Some(chunk) = chunks.try_next().await? {
-                    hash.hasher.update(&chunk);
+                let chunks = blobs().open(request.clone()).await.ok()?;
+                let cached = self.hash(chunks).await?;
+                if cached == self.expected {
+                    return Some(());
                 }
-                if hash.matches(&[]) {
-                    return Ok(());
+                // The task's note has the hash of the bytes that the hub has repeated.
+                let new_text = None;
+                let (repeated, _age) = blobs().read_or_write_note(task, new_text).await;
+                if repeated == cached.as_bytes() {
+                    return Some(());
+                }
+                let fresh = self.hash_at_hub(&services.upstream, &content.upstream_request);
+                if fresh.await? == cached {
+                    blobs().read_or_write_note(task, Some(cached.into())).await;
+                    return Some(());
                 }
                 let evidence = CorruptionEvidence::cached_file_is_wrong(length);
-                let blobs = services.blobs.clone();
-                blobs.report_wrong_bytes(task, evidence).await;
+                blobs().report_wrong_bytes(task, evidence).await;
             }
-            Err(PullError::Poisoned)
+            None
         };
-        timeout(CHECK_TIMEOUT, attempts).await == Ok(Ok(()))
+        timeout(CHECK_TIMEOUT, attempts).await == Ok(Some(()))
     }
+
+    /// Hashes a new response of the hub.
+    async fn hash_at_hub(&self, upstream: &Upstream, request: &UpstreamRequest) -> Option<String> {
+        let request = super::whole_unconditional_request(request, request.url.clone());
+        let extra_headers = None;
+        let followed = upstream.request_following_redirects(&Method::GET, &request, extra_headers);
+        let response = followed.await.ok()?.response;
+        if response.status() != StatusCode::OK {
+            return None;
+        }
+        self.hash(response.into_data_stream()).await
+    }
+
+    /// Returns `None` if the stream fails.
+    async fn hash<E>(&self, chunks: impl Stream<Item = Result<Bytes, E>>) -> Option<String> {
+        let mut chunks = std::pin::pin!(chunks);
+        let mut hasher = self.hasher();
+        while let Some(chunk) = chunks.try_next().await.ok()? {
+            hasher.update(&chunk);
+        }
+        Some(hex(hasher))
+    }
+
+    fn hasher(&self) -> Context {
+        let mut hasher = Context::new(&SHA1_FOR_LEGACY_USE_ONLY);
+        hasher.update(format!("blob {}\0", self.length).as_bytes());
+        hasher
+    }
+}
+
+fn hex(hasher: Context) -> String {
+    let hash = hasher.finish();
+    String::from_iter(hash.as_ref().iter().map(|byte| format!("{byte:02x}")))
 }

@@ -13,6 +13,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use darter_common::clock::WallTime;
 use darter_facts::fact::{Fact, FactValue, SavedResponse, Subject};
 use darter_tracker::TaskId;
+use darter_upstream::UpstreamRequest;
 use http::header::{ETAG, LOCATION};
 use http::{HeaderMap, Response, StatusCode};
 use serde::Deserialize;
@@ -42,6 +43,8 @@ pub(super) struct HubFacts {
     /// The client's identity, under which its grants are recorded for outages.
     pub(super) identity: OutageIdentity,
     pub(super) resource: HubResource,
+    /// The client's request, with which a file can be read a second time.
+    request: Arc<UpstreamRequest>,
     /// When the request arrived. Facts get this time, and not the time of the response. If the hub
     /// refuses a later request before it has responded to this request, the refusal then still
     /// counts as the newer fact.
@@ -95,6 +98,7 @@ impl HubFacts {
                 .with_query(query)
                 .identity,
             resource,
+            request: Arc::new(client_request.upstream_request.clone()),
             requested_at: WallTime::now(),
         })
     }
@@ -211,16 +215,22 @@ impl HubFacts {
     ) -> Response<ResponseBody> {
         let repository = self.repository.clone();
         let file = file.clone();
+        let upstream = services.upstream.clone();
         documents::save_while_streaming(services, &repository, response, move |saved| {
-            if let Ok((mut saved, body)) = saved
-                && saved.length == file.length
-                && GitHash::of(&file).is_none_or(|hash| hash.matches(body))
-            {
-                // These headers are not needed, because a stale response takes its headers from the
-                // file's description.
-                saved.headers.clear();
-                self.record_response(self.body_subject(&file), saved);
-                self.record_read_grant(&file);
+            let Some((mut saved, body)) =
+                saved.ok().filter(|(saved, _)| saved.length == file.length)
+            else {
+                return;
+            };
+            // A stale response takes its headers from the file's description.
+            saved.headers.clear();
+            let hash = GitHash::of(&file);
+            let request = super::whole_unconditional_request(&self.request, file.url.clone());
+            self.record_read_grant(&file);
+            let record = move || self.record_response(self.body_subject(&file), saved);
+            match hash {
+                Some(hash) => hash.accept_if_right(body, upstream, request, record),
+                None => record(),
             }
         })
     }

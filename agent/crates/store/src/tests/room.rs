@@ -247,24 +247,6 @@ async fn a_partly_read_blob_takes_only_the_space_of_its_pieces() {
 }
 
 #[tokio::test]
-async fn earlier_releases_can_read_a_journal_only_if_all_of_its_blob_is_wanted() {
-    let (dir, store) = cache();
-    let content = TestContent::new(3 * PIECE, 1);
-    let is_readable = |area, suffix| {
-        let journal = path(dir.path(), &content, area).with_extension(suffix);
-        std::fs::read(journal).unwrap().starts_with(b"darterpj")
-    };
-    let blob = store
-        .open_sparse(&content.task, content.geometry, PIECE)
-        .unwrap();
-    content.write(&blob, 1).await;
-    assert!(!is_readable(CacheArea::Partial, "journal"));
-    content.write_all(&blob).await;
-    published(&blob).await;
-    assert!(is_readable(CacheArea::Blobs, "pieces"));
-}
-
-#[tokio::test]
 async fn a_download_that_wrote_nothing_leaves_no_demand_for_space() {
     let (_dir, store) = cache();
     let content = TestContent::new(3 << 20, 1);

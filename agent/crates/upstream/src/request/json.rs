@@ -1,8 +1,8 @@
 //! The JSON format in which a request passes from an old agent to the new one that replaces it in a
 //! hot restart.
 //!
-//! In an upgrade or a rollback, one of the two agents may be of release 0.4.0, so the format must
-//! stay compatible with that release. `tests/registry/stored.rs` checks the format.
+//! The two agents may be of different releases, so the format must stay compatible.
+//! `tests/registry/stored.rs` checks it.
 
 use http::{HeaderMap, Uri};
 use serde::{Deserialize, Serialize};
@@ -24,7 +24,7 @@ pub(super) struct RequestJson {
     headers: HeaderMap,
     /// The version of the file that a response must have.
     version: Option<FileVersion>,
-    /// The URL to which the file's redirects must lead. Release 0.4.0 ignores this field.
+    /// The URL to which the file's redirects must lead.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     destination: Option<String>,
     /// The slice of the file to fetch, or `None` for the whole file.

@@ -526,8 +526,9 @@ async fn storage_may_use_plain_http() {
         ("localhost", ca.policy()),
         ("127.0.0.1", ConnectionPolicy::default()),
     ]);
+    let server = format!("https://localhost:{}", registry.address.port());
     let from = origin(
-        &format!("https://localhost:{}/b", registry.address.port()),
+        &format!("{server}/v2/app/blobs/sha256:{}", "1".repeat(64)),
         SECRETS,
     );
     assert_eq!(
@@ -541,12 +542,9 @@ async fn storage_may_use_plain_http() {
         Some("Bearer s3cret")
     );
     assert!(!format!("{:?}", storage.seen()).contains("s3cret"));
-    // An on-path attacker could modify a file without a digest.
-    let file = UpstreamRequest {
-        version: Some(FileVersion::ETag("\"e\"".parse().unwrap())),
-        ..from
-    };
-    let error = upstream.fetch(&file, 0..9, LENGTH).await.unwrap_err();
+    // Not even the check of a file takes its signed URL off TLS.
+    let file = origin(&format!("{server}/file"), SECRETS);
+    let error = upstream.get_range(&file, &(0..1)).await.err().unwrap();
     assert!(
         matches!(error, UpstreamError::InsecureRedirect) && storage.seen().len() == 1,
         "{error}"

@@ -1,5 +1,5 @@
 //! The values that outlast a process: the hashes of credentials, which name stored facts and files,
-//! and the JSON of a hot restart. Release 0.4.0 has exactly these values, so none may change.
+//! and the JSON of a hot restart. They outlast an upgrade, so none may change.
 
 use http::HeaderMap;
 use rcgen::{CertificateParams, DistinguishedName, DnType, KeyPair};

@@ -312,3 +312,17 @@ fn only_a_definite_answer_of_the_node_sends_a_name_to_the_cluster() {
         assert_eq!(super::is_unknown_name(&error), is_unknown, "{reason}");
     }
 }
+
+#[test]
+fn only_the_machines_own_names_open_loopback() {
+    let hosts = "127.0.0.1 localhost\n::1 ip6-loopback\n127.0.1.1 build build.example # other";
+    for (host, is_machine) in [
+        ("build.example", true),
+        ("build", true),
+        ("localhost", false),
+        ("ip6-loopback", false),
+        ("other", false),
+    ] {
+        assert_eq!(names_machine(hosts, host), is_machine, "{host}");
+    }
+}
