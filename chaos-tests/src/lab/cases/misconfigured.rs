@@ -46,8 +46,6 @@ enum ContainerdSetup {
     AgentSecond,
     /// containerd runs with another `config_path` than its file has now.
     NotRestarted,
-    /// The agent's entry makes containerd leave `/v2` out of its paths.
-    OverridePath,
     /// containerd ignores the whole `hosts.toml`.
     UnknownCapability,
 }
@@ -87,7 +85,6 @@ pub(super) async fn misconfigured(world: &mut World) -> Result<String> {
         (ContainerdSetup::MirrorsTable, "has registry.mirrors"),
         (ContainerdSetup::NotRestarted, unexplained),
         (ContainerdSetup::AgentSecond, "before the agent"),
-        (ContainerdSetup::OverridePath, unexplained),
         (ContainerdSetup::UnknownCapability, unexplained),
         (ContainerdSetup::Right, ""),
     ];
@@ -165,9 +162,6 @@ impl Site {
         let hosts = match setup {
             ContainerdSetup::AgentSecond => {
                 format!("[host.\"https://{name}\"]\n[host.\"{PROXY}\"]\n")
-            }
-            ContainerdSetup::OverridePath => {
-                format!("[host.\"{PROXY}\"]\noverride_path = true\n")
             }
             ContainerdSetup::UnknownCapability => {
                 format!("[host.\"{PROXY}\"]\ncapabilities = [\"pull\", \"fetch\"]\n")

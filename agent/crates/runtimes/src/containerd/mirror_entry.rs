@@ -215,13 +215,14 @@ pub(super) fn insert_agent_entry_first<'a>(
     Ok(hosts.get_mut(agent_url).and_then(Item::as_table_mut))
 }
 
-/// Makes the agent's existing entries use `agent_url`, and trust `ca`.
+/// Makes the agent's existing entries use exactly `agent_url`, and trust `ca`.
 fn require_certificate(hosts: &mut Table, agent_url: &str, ca: &Item) {
     let is_copy = |ca: &Item| ca.as_str().is_some_and(|path| path.ends_with(COPY_FILE));
     // With `proxy.tls`, the operator may have chosen what to trust.
     let is_right = |url: &str, entry: &Item| {
         let listed = entry.get("ca");
         url == agent_url
+            && entry.get("override_path").is_none()
             && (listed.and_then(Item::as_str) == ca.as_str()
                 || !is_copy(ca) && !listed.is_some_and(is_copy))
     };
@@ -241,9 +242,7 @@ fn require_certificate(hosts: &mut Table, agent_url: &str, ca: &Item) {
         {
             key = agent_url.into();
             settings.remove("skip_verify");
-            if url.trim_end_matches('/').ends_with("/v2") {
-                settings.remove("override_path");
-            }
+            settings.remove("override_path");
             settings.insert("ca", ca.clone());
         }
         hosts.insert_formatted(&key, entry);

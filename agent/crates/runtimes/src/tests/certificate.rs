@@ -60,7 +60,8 @@ async fn a_new_address_gets_a_new_certificate() {
 #[test]
 fn a_plain_entry_keeps_its_settings_and_gets_tls() {
     let node = node();
-    let entry = "[host.'http://127.0.0.1:65001']\ndial_timeout = '1s'\nskip_verify = true\n";
+    let entry = "[host.'http://127.0.0.1:65001']\ndial_timeout = '1s'\nskip_verify = true\n\
+        override_path = true\n";
     node.write(HOSTS, &format!("# ours\n{entry}"));
     node.run(RuntimeKind::Containerd, CONFIG, &[]).unwrap();
     let text = node.read(HOSTS);
