@@ -58,7 +58,7 @@ pub fn piece_count_max(geometry: &Geometry) -> u32 {
 ///
 /// A *part* is a slice of a large file that is shared as a task of its own. Piece sizes grow with a
 /// task's length, so a part has smaller pieces than the whole file would have, and needs more
-/// turns. The part's piece size cannot change, because members of earlier releases rely on it.
+/// turns. The part's piece size cannot change, because stored parts have it.
 /// Instead, the part's batches should be at least as large as one piece of the whole file would be.
 pub(crate) fn piece_count_min_for_part(geometry: &Geometry, file_length: u64) -> u32 {
     let file_piece_bytes = PieceSizeRule::Auto.piece_size(file_length).bytes();

@@ -82,7 +82,7 @@ enum Message {
     },
     /// The successor gives up, for this reason.
     Failed(String),
-    /// The addresses on which the successor listens. Release 0.4.0 neither sends nor reads this.
+    /// The addresses on which the successor listens.
     Listening(Vec<SocketAddr>),
 }
 

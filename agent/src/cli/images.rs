@@ -87,7 +87,7 @@ pub async fn images(args: &ImagesArgs) -> anyhow::Result<ExitCode> {
     }
     if !unanswered_members.is_empty() {
         print_to_stderr(&format!(
-            "these members did not answer, or run an earlier release: {}",
+            "these members did not answer: {}",
             abbreviated_list(unanswered_members)
         ));
     }

@@ -1,5 +1,5 @@
 //! What the commands that query an agent have in common: their arguments, and the reading of
-//! responses. The agent may be of another release, and then may not serve every path.
+//! responses.
 
 use anyhow::Context as _;
 use darter_tools::admin_client::AdminArgs;

@@ -1,5 +1,5 @@
 //! The responses of the admin port's `/preheats`, which the agent writes and `darter preheat`
-//! reads. A field that an earlier release lacks has a default.
+//! reads.
 
 use std::collections::BTreeMap;
 

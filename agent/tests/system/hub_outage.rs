@@ -103,7 +103,7 @@ impl GatedHub {
             reply(
                 200,
                 &headers[..if query.contains("cursor") { 1 } else { 2 }],
-                json!(FILES.map(|it| json!({"path": it, "xetHash": hash})))
+                json!(FILES.map(|it| json!({"path": it, "oid": hash})))
                     .to_string()
                     .as_bytes(),
             )

@@ -359,7 +359,7 @@ async fn control_characters_of_a_url_are_never_shown() {
             .len(),
         100_000
     );
-    let host = source.address.to_string();
+    let host = format!("{}/...", source.address.ip());
     let hidden = |c: char| c != '\n' && c.is_control() || c == '\u{202e}';
     wait::until("the pull is told of", async || {
         let status = said(&stage, 0, &["status"]).await;
@@ -368,8 +368,8 @@ async fn control_characters_of_a_url_are_never_shown() {
     })
     .await;
     for words in [
-        &["why", &host][..],
-        &["why", &host, "--json"],
+        &["why", "files"][..],
+        &["why", "txt.exe", "--json"],
         &["tasks"],
     ] {
         let text = said(&stage, 0, words).await;

@@ -16,8 +16,7 @@ const CHANGE_INTERVAL_MIN: Duration = Duration::from_secs(1);
 /// The step is 1 for this many changes of a streak, and then doubles with each change. A longer
 /// streak suggests that a peer remembers this address with a much higher epoch, as after this
 /// node's clock was set back. That peer normally tells this member the epoch to exceed
-/// (`Membership::send_epoch_to_exceed`), but the message may be lost, and earlier releases do not
-/// send it.
+/// (`Membership::send_epoch_to_exceed`), but the message may be lost.
 const DOUBLING_THRESHOLD: u32 = 3;
 /// A streak ends after this long without a change.
 const STREAK_TIMEOUT: Duration = Duration::from_secs(60);

@@ -42,6 +42,8 @@ pub enum Quirk {
     /// The client tries the hosts of its `hosts.toml` in order, so the agent can be both the first
     /// and the last of them.
     TriesHostsInOrder,
+    /// The client has no timeout for a response, so it never leaves a host that hangs.
+    WaitsForEver,
     /// The client never changes a registry based on what it has read there, so an outdated digest
     /// for a tag destroys nothing.
     NeverDeletesOrRetags,
@@ -97,11 +99,11 @@ const PROGRAMS: [(&str, &[Quirk]); 26] = [
     // <https://github.com/containerd/containerd/blob/v1.7.27/remotes/docker/resolver.go>
     ("containerd/1.", &[
         NeverMixesFileVersions, StoresLayers, ResolvesByHead, NeverDeletesOrRetags,
-        TriesHostsInOrder,
+        TriesHostsInOrder, WaitsForEver,
     ]),
     ("containerd/v1.", &[
         NeverMixesFileVersions, StoresLayers, ResolvesByHead, NeverDeletesOrRetags,
-        TriesHostsInOrder,
+        TriesHostsInOrder, WaitsForEver,
     ]),
     // containerd 2 fetches its layers concurrently, and the requests arrive in any order.
     // <https://github.com/containerd/containerd/blob/v2.2.1/core/unpack/unpacker.go>

@@ -518,18 +518,17 @@ pub(super) const KEYS: &[KeyDefinition] = &[
         "seen",
         "seen | allow | deny. Decides which clients may pull from the cluster, by digest or tag, \
          while a registry, its token service or the model hub is down. seen: any client for a \
-         public image, and otherwise clients whose login the registry has accepted for that \
-         repository, on any node. Members then hold slow hashes of those logins \
+         public image, and otherwise clients whose login has pulled that image, on any \
+         node. Members then hold slow hashes of those logins \
          (docs/security.md). allow: any client, even without a login. deny: no client, and no \
-         hashes are stored. For a client that a working registry rate-limits, allow counts as \
-         seen.",
+         hashes are stored. If the failure may be a limit on one node, allow counts as seen.",
     ),
     scalar(
         "login_ttl",
         "null",
         "How long credentials still give access in an outage after the registry last accepted \
          them, at most a year. null: without a limit for the images that they have pulled, and 24h \
-         for other images in the same repositories and for models. That access ends when the \
+         for models and for the node identity's other images. That access ends when the \
          registry refuses them on any node. 0s: no access is recorded for credentials, and only \
          public images are served under seen.",
     ),

@@ -19,8 +19,7 @@ const PREFIX: &str = "DARTER_";
 const CLI_VARIABLES: &[&str] = &["DARTER_ADMIN", "DARTER_AGENT", "DARTER_CONFIG"];
 
 /// The variables by which the Helm chart gives configuration keys a default, each with the path of
-/// its key. Their names lack [`PREFIX`], because the chart can also deploy older releases of
-/// darter, which would refuse an unknown variable with that prefix.
+/// its key.
 const CHART_VARIABLES: [(&str, &str); 3] = [
     ("CLUSTER_RESOLV_CONF", "node.cluster_resolv_conf"),
     ("POD_DARTER_IMAGE", "node.image"),

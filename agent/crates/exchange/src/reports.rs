@@ -177,6 +177,12 @@ impl MemberQueries {
         self.is_isolated.load(Ordering::Relaxed)
     }
 
+    /// Returns whether this node has had peers, and reaches none of them now.
+    pub async fn is_cut_off(&self) -> bool {
+        let is_alone = self.roster.borrow().other_members.is_empty();
+        is_alone && !self.departed().is_empty() || self.are_probed_peers_silent().await
+    }
+
     /// Keeps [`Self::is_this_node_isolated`] up to date. Whenever a pull fails to reach a member,
     /// this probes members until one responds.
     ///

@@ -205,8 +205,7 @@ impl Subject {
     }
 
     /// Returns the subject of the proof that the repository has the bytes of a blob (see
-    /// [`crate::possession`]). It is a [`Self::Document`], because release 0.4.0 cannot decode a
-    /// message or a file with a new variant of `Subject`.
+    /// [`crate::possession`]). Stored facts have it as a [`Self::Document`].
     #[must_use]
     pub fn possession(blob: Digest) -> Self {
         Self::Document(format!("{POSSESSION_PREFIX}{blob}"))
@@ -242,8 +241,6 @@ impl Subject {
 
     /// Returns the subject of the registry's response to a GET of a manifest. A registry's
     /// vulnerability scanner may refuse the GET while a HEAD still confirms [`Self::Manifest`].
-    /// This subject has no variant of its own, because release 0.4.0 cannot decode a message or a
-    /// file with a new variant.
     #[must_use]
     pub fn manifest_get(manifest: Digest) -> Self {
         Self::RealmOrBaselineOrManifestGet(format!("{MANIFEST_GET_PREFIX}{manifest}"))

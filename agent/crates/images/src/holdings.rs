@@ -49,8 +49,7 @@ pub(crate) struct Holdings {
     nodes: Vec<Option<NodeId>>,
     /// The positions in `nodes` of each task's holders.
     holders: HashMap<TaskFingerprint, Vec<u32>>,
-    /// Whether any member has failed to reply within `REPLY_TIMEOUT`. Members of release 0.4.0 and
-    /// earlier never reply.
+    /// Whether any member has failed to reply within `REPLY_TIMEOUT`.
     pub(crate) lacks_replies: bool,
 }
 

@@ -113,6 +113,8 @@ pub(crate) struct RequestNotes {
     /// failed.
     pub(crate) why_stale_was_denied: OnceLock<&'static str>,
     pub(crate) symptom: Mutex<Symptom>,
+    /// Whether a stale response was left to containerd's last resort.
+    pub(crate) is_left_to_last_resort: AtomicBool,
     /// Whether the cluster has been asked for the requested manifest, and has not delivered it in
     /// time. The request then does not wait for the manifest again.
     pub(crate) cluster_lacks_manifest: AtomicBool,

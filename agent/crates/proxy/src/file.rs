@@ -14,7 +14,7 @@
 
 mod access;
 mod earlier;
-mod ends;
+pub(crate) mod ends;
 pub(crate) mod name;
 
 use std::ops::ControlFlow::{self, Break, Continue};

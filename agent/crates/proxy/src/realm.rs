@@ -157,8 +157,7 @@ impl RealmKeys {
             .node
             .sign(format!("{fields} {client_signature}").as_bytes());
         // The signature with the node's own key is appended to `realm`, the last of `fields`, as a
-        // URL fragment. An agent of an earlier release parses it as part of the URL of the
-        // registry's realm, where a fragment has no effect.
+        // URL fragment.
         let text = format!("{fields}#{node_signature} {client_signature}");
         let signature = self.current.sign(text.as_bytes());
         format!("{REALM_PATH}{signature}/{}", URL_SAFE_NO_PAD.encode(text))

@@ -44,6 +44,8 @@ pub(crate) mod token;
 pub(crate) mod token_refresh;
 mod withdraw;
 
+use std::sync::atomic::Ordering;
+
 use darter_common::metrics::MissReason;
 use darter_common::registry::Resource;
 use darter_tracker::Digest;
@@ -236,7 +238,9 @@ impl Adapter for RegistryRequest<'_> {
             if let Some(stale) = shared::stale_response(self).await {
                 return Some(stale);
             }
-            if self.client_request.asks_again_as_last_resort() {
+            let note = &self.client_request.notes.is_left_to_last_resort;
+            note.store(terms.awaits_last_resort, Ordering::Relaxed);
+            if terms.awaits_last_resort {
                 return None;
             }
             if let Some(stale) = outage::stale_response(self, terms).await {

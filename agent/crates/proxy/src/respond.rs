@@ -59,7 +59,12 @@ pub(crate) fn record_outcome(
         Ok(reply) => reply,
         Err(failure) => {
             let why_stale_was_denied = client_request.notes.why_stale_was_denied.get();
+            let is_left_to_last_resort = &client_request.notes.is_left_to_last_resort;
+            // The pull goes on at the registry, and then at the last resort, which records its end.
+            let goes_on =
+                client_request.is_over_tls && is_left_to_last_resort.load(Ordering::Relaxed);
             match (&failure, why_stale_was_denied) {
+                _ if goes_on && failure.may_be_outage() => {}
                 (_, Some(why)) if failure.may_be_outage() => {
                     record_stale_denied(requested, &failure, why, metrics);
                 }

@@ -324,6 +324,14 @@ impl Store {
             .map(|blob| (*blob.geometry(), blob.stored_pieces()))
     }
 
+    /// Returns whether a blob is complete and verified, without marking it as used.
+    #[must_use]
+    pub fn is_complete(&self, task: &TaskId) -> bool {
+        let index = lock(&self.index);
+        let blob = index.get(task);
+        blob.is_some_and(|blob| blob.status() == BlobStatus::Complete)
+    }
+
     /// Subscribes to the tasks whose blobs leave the store: they are evicted, passed to
     /// [`Self::discard_and_notify_subscribers`] or dropped from the write buffer, or another
     /// program has deleted their files.

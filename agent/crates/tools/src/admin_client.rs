@@ -65,26 +65,16 @@ fn may_variable_hold_token() -> bool {
 impl AdminArgs {
     /// Fetches a path of the admin port as JSON.
     pub async fn get(&self, path: &str) -> anyhow::Result<Value> {
-        self.get_if_supported(path).await?.with_context(|| {
-            format!("the agent does not know {path}; it may run an earlier release")
-        })
-    }
-
-    /// Like [`Self::get`], but returns `None` if the agent's release does not know the path.
-    pub async fn get_if_supported(&self, path: &str) -> anyhow::Result<Option<Value>> {
         let (status, response) = self
             .send_with_token(Method::GET, path, &Value::Null)
             .await?;
         if status == StatusCode::FORBIDDEN {
             return Err(self.refusal(&response));
         }
-        if status == StatusCode::NOT_FOUND {
-            return Ok(None);
-        }
         if !status.is_success() {
             bail!("{path} returned {status}");
         }
-        self.parse_json(&response).map(Some)
+        self.parse_json(&response)
     }
 
     /// Returns the error for a 403, whose body is the agent's reason as plain text.

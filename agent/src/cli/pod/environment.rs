@@ -1,9 +1,6 @@
 //! The environment variables that tell an agent about its pod. The Helm chart sets all of them. The
 //! Kustomize manifests set only the names of the pod and of its node.
 //!
-//! The variables do not begin with `DARTER_`. The chart can also run earlier releases of darter,
-//! which refuse any unknown variable with that prefix.
-//!
 //! An agent with a `pod_config_map` *follows* the section `hold` of its configuration file: it
 //! applies changes to that section while it runs.
 //!

@@ -4,7 +4,7 @@ use std::fs;
 use std::time::Duration;
 
 use darter_common::hash::sha256;
-use darter_testing::{SeenRequest, digest};
+use darter_testing::digest;
 use http::Method;
 use serde_json::{Value, json};
 
@@ -23,7 +23,7 @@ async fn pull_base(stage: &Stage, cloud: &Cloud) -> Vec<u8> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_base_layer_from_another_repository_is_proved_once_by_samples() {
+async fn a_base_layer_from_another_repository_is_proved_by_one_download() {
     let mut stage = start_agents().await;
     let cloud = Cloud::start(&stage).await;
     let base = pull_base(&stage, &cloud).await;
@@ -36,8 +36,9 @@ async fn a_base_layer_from_another_repository_is_proved_once_by_samples() {
     let images = cloud.forecasts(&stage, 2, &expected).await;
     assert!(images.iter().all(|image| image["nodes"] == 2), "{images:?}");
     let requests = cloud.requests("web", &base);
-    let lengths = Vec::from_iter(requests.iter().map(|seen| seen.range().unwrap().len()));
-    assert_eq!(lengths, [64 * 1024; 4]);
+    let fetches = requests.iter().filter(|seen| !seen.is_check());
+    let lengths = fetches.map(|seen| seen.range().map_or(base.len(), |range| range.len()));
+    assert_eq!(lengths.sum::<usize>(), base.len());
 
     // The node that has got the proof may leave.
     replace(&mut stage, 0).await;
@@ -62,7 +63,6 @@ async fn a_layer_is_proved_against_a_peer_if_the_node_has_only_its_snapshot() {
         pull.run().await.unwrap();
     }
     cloud.forecasts(&stage, 2, &[("web", "anybody")]).await;
-    assert_eq!(cloud.requests("web", &base).len(), 4);
     cloud.registry().failure = Some(503);
     replace(&mut stage, 2).await;
     assert_eq!(cloud.pull(&stage, 2, "web").run().await, Ok(()));
@@ -137,13 +137,13 @@ async fn a_repository_that_only_lists_a_foreign_layer_gets_nothing() {
     let other = Cloud::start(&stage).await;
     let base = pull_base(&stage, &cloud).await;
     let blob = format!("blobs/{}", digest("sha256", &base));
-    // Samples would almost never find a single wrong byte.
     let mut near_copy = base.clone();
     near_copy[1000] ^= 1;
     let thieves = [
         (&cloud, "lister", None),
         (&cloud, "guesser", Some(layer("guess", 3 * MIB))),
         (&other, "lister", None),
+        (&cloud, "copier", Some(near_copy.clone())),
         (&other, "copier", Some(near_copy)),
     ];
     for (thief, name, bytes) in &thieves {
@@ -290,9 +290,6 @@ async fn wrong_bytes_in_one_repository_prove_nothing_for_another() {
     second.run().await.unwrap();
     // All attempts end within this time.
     tokio::time::sleep(Duration::from_secs(400)).await;
-    let requests = thief.requests("second", &base);
-    let is_sample = |seen: &SeenRequest| seen.range().is_some_and(|range| range.len() == 64 * 1024);
-    assert!(!requests.iter().any(is_sample), "{requests:?}");
     thief
         .forecasts(&stage, 2, &[("second", "incomplete")])
         .await;

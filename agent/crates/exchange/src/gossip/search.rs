@@ -14,7 +14,7 @@ use darter_common::lock::lock;
 use darter_swarm::node::{SearchProgress, verification_timeout};
 use darter_swarm::times;
 use darter_swarm::wire::{Holder, OpeningFrame, SearchFrame};
-use darter_tracker::{NodeId, TaskId};
+use darter_tracker::{NodeId, PieceIndex, TaskId};
 use darter_transport::{NetError, PeerStream};
 use futures_util::future::BoxFuture;
 use futures_util::stream::{self, BoxStream};
@@ -195,8 +195,14 @@ impl HolderSearch {
             }
             sleep(VERIFYING_POLL_INTERVAL).await;
         }
-        let geometry_and_pieces = self.node_view.store.peek(&task);
-        if let Some((geometry, have)) = geometry_and_pieces.filter(|(_, have)| !have.is_empty()) {
+        let Some((geometry, mut have)) = self.node_view.store.peek(&task) else {
+            return;
+        };
+        // Readers of ranges take a full bitmap for a verified copy.
+        if have.is_full() && !self.node_view.store.is_complete(&task) {
+            have.remove(PieceIndex(geometry.pieces() - 1));
+        }
+        if !have.is_empty() {
             let holder = Holder {
                 member: self.node_view.me,
                 geometry,

@@ -215,7 +215,7 @@ pub struct DownloadSummary {
     pub name: String,
     /// The end time (RFC 3339).
     pub ended: String,
-    /// The end time in milliseconds since 1970. It is 0 in the records of release 0.4.0 and before.
+    /// The end time in milliseconds since 1970.
     pub ended_unix_ms: u64,
     /// The length of the blob or file. For a file in parts, it is the length of the requested
     /// range. It is 0 for a pull that is still running, and for a file of unknown length that has

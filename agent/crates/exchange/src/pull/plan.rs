@@ -248,7 +248,8 @@ impl Planner<'_> {
         if self.resumes_unverified_download(form)? {
             return Ok(Next::Serve(form, Check::WholeDownload));
         }
-        if self.ask(Question::HasVerifiedRange(form))? {
+        // This node would read the pieces of its own download, which is not verified yet.
+        if !known.is_pulling_whole_blob && self.ask(Question::HasVerifiedRange(form))? {
             return Ok(serve);
         }
         // A long range is taken for a chunk of a download. The client of a short one cannot wait.

@@ -73,6 +73,8 @@ pub(crate) struct StaleTerms {
     pub(crate) has_node_identity: bool,
     /// Whether not even the client's own grants count.
     pub(crate) is_public_only: bool,
+    /// Whether the client must try the registry itself first.
+    pub(crate) awaits_last_resort: bool,
 }
 
 /// An image whose manifest the registry has served to a client.

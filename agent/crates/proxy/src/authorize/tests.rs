@@ -111,6 +111,7 @@ impl AuthorizerFixture {
             &repository,
             StaleTerms {
                 is_public_only: false,
+                awaits_last_resort: false,
                 policy: self.policy,
                 has_node_identity: false,
             },

@@ -28,7 +28,8 @@ const TASKS_MAX: usize = 3;
 /// The first and the last bytes, where they are known.
 type Ends = [Option<Vec<u8>>; 2];
 
-pub(super) enum Comparison {
+#[derive(PartialEq, Eq)]
+pub(crate) enum Comparison {
     /// The cluster has neither end.
     NothingCached,
     /// The upstream has sent this client its ends, and nothing in this task contradicts them.
@@ -39,7 +40,7 @@ pub(super) enum Comparison {
 
 /// Finds the task that has the upstream's present bytes, beginning with `task`. `is_download` says
 /// that the client reads on to the file's end.
-pub(super) async fn compare(
+pub(crate) async fn compare(
     services: &Services,
     request: &UpstreamRequest,
     mut task: TaskId,

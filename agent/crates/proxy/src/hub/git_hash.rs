@@ -2,7 +2,8 @@
 //! cannot hold, so the proxy reads the cluster's whole copy before it serves any of it.
 //!
 //! A mirror's tag may only look like such a hash. So after a mismatch the hub is asked again, and
-//! if it repeats the bytes, the file counts as one without a digest.
+//! if it repeats the bytes, the file counts as one without a digest: each later download compares
+//! its ends.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,6 +22,7 @@ use tracing::Instrument as _;
 use super::file_url;
 use super::metadata::HubFile;
 use crate::adapter::{Content, Services};
+use crate::file::ends::{self, Comparison};
 
 /// How long a client waits for the check before the hub serves it. huggingface_hub gives up after
 /// ten seconds without a byte.
@@ -94,10 +96,15 @@ impl GitHash {
                 // The task's note has the hash of the bytes that the hub has repeated.
                 let new_text = None;
                 let (repeated, _age) = blobs().read_or_write_note(task, new_text).await;
-                if repeated == cached.as_bytes() {
+                let request = &content.upstream_request;
+                let is_download = true;
+                if repeated == cached.as_bytes()
+                    && ends::compare(services, request, task, length, is_download).await
+                        == Comparison::Current(task)
+                {
                     return Some(());
                 }
-                let fresh = self.hash_at_hub(&services.upstream, &content.upstream_request);
+                let fresh = self.hash_at_hub(&services.upstream, request);
                 if fresh.await? == cached {
                     blobs().read_or_write_note(task, Some(cached.into())).await;
                     return Some(());

@@ -107,7 +107,8 @@ fn reason_for_withholding(request: &RegistryRequest<'_>) -> Option<&'static str>
              serve it until the registry has served it again",
         );
     }
-    if client_request.asks_again_as_last_resort() && request.repository.allows_stale() {
+    let is_left_to_last_resort = &client_request.notes.is_left_to_last_resort;
+    if is_left_to_last_resort.load(Ordering::Relaxed) && request.repository.allows_stale() {
         return Some(
             "the registry has failed, so containerd asks it directly. The cluster stands in only \
              at the agent's last entry in hosts.toml, which `darter node configure` writes",

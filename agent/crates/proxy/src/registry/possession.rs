@@ -7,14 +7,8 @@
 //!
 //! Below, *the repository* is the one that has to give the proof. A *copy* is a task that has the
 //! layer's bytes and is not the repository's own task. A copy may be on this node or on a peer.
-//! Only a layer with a copy needs a proof. There are two kinds of proof:
-//!
-//! - If the copy is from another repository of the same registry, the repository must serve a few
-//!   random ranges that match the copy. The copy must first have matched its digest, or the
-//!   registry could fill both repositories with the same wrong bytes.
-//! - Otherwise the repository must serve the whole layer. Random ranges are not enough here: a
-//!   server that knows all of a layer except for a short secret in it would pass that test, and its
-//!   clients could then read the secret from the copy.
+//! Only a layer with a copy needs a proof. The repository must serve the whole layer, because a server
+//! that knows all of it except for a short secret would pass any test by samples.
 //!
 //! One node gets each proof, with the credentials of the client that has got the manifest. The
 //! proof is recorded as a fact, which also names the copies from the same registry that the
@@ -24,7 +18,6 @@
 //! registries. So if a client of a trusted registry skips a layer that is only in such a task, one
 //! node downloads the layer from the trusted registry.
 
-use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -38,12 +31,10 @@ use darter_images::manifest::{ImageManifest, media_type};
 use darter_images::{ContentDescriptor, Images, OtherCopy, index_entries};
 use darter_swarm::tags::ManifestInfo;
 use darter_tracker::{Digest, TaskId};
-use darter_upstream::{Upstream, UpstreamRequest, content_range};
+use darter_upstream::UpstreamRequest;
 use futures_util::future::join_all;
 use futures_util::{TryFutureExt as _, TryStreamExt as _};
-use http::StatusCode;
-use http_body_util::{BodyExt as _, Limited};
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
 use super::cluster_job::ClusterJob;
 use super::request::RegistryRequest;
@@ -73,17 +64,6 @@ const ATTEMPT_CLAIM_TTL: Duration = Duration::from_secs(4);
 /// far longer than `ATTEMPT_CLAIM_TTL`, because no fact tells them when the download has succeeded.
 const TRUSTED_DOWNLOAD_CLAIM_TTL: Duration = Duration::from_secs(3600);
 
-/// The number of *samples*, which are the ranges that are compared with a copy, and the length of
-/// each.
-const SAMPLE_COUNT: usize = 4;
-const SAMPLE_BYTES: u64 = 64 * 1024;
-
-/// A layer up to this length is downloaded whole, which costs no more than the samples' requests.
-const UNSAMPLED_LAYER_BYTES_MAX: u64 = 1 << 20;
-
-/// How long the registry has for one sample.
-const SAMPLE_TIMEOUT: Duration = Duration::from_secs(30);
-
 /// The most copies of a layer that are looked for on other nodes. Each costs a query to all
 /// members.
 const REMOTE_COPIES_MAX: usize = 3;
@@ -105,7 +85,6 @@ pub(super) fn prove_skipped_layers(request: &RegistryRequest<'_>, manifest: Mani
     let prover = Prover {
         images,
         authorizer: services.authorizer.clone(),
-        upstream: services.upstream.clone(),
         blobs: services.blobs.clone(),
         homes: request.state.tags.homes.clone(),
         attempted: request.state.attempted_proofs.clone(),
@@ -129,22 +108,10 @@ enum Attempt {
     Retry,
 }
 
-/// The result of comparing the repository's ranges with a copy.
-enum Comparison {
-    Equal,
-    /// The registry has responded with the whole blob, or with another range than the requested
-    /// one.
-    RangeIgnored,
-    Different,
-    /// The registry or the copy has not delivered a range.
-    Failed,
-}
-
 /// Gets the proofs of one repository.
 struct Prover {
     images: Arc<Images>,
     authorizer: Arc<Authorizer>,
-    upstream: Arc<Upstream>,
     blobs: Arc<dyn BlobProvider>,
     /// The homes through which a [`ClusterJob`] chooses one node for each attempt. It does so by
     /// resolving a made-up tag.
@@ -374,7 +341,7 @@ impl Prover {
         copies.read_manifest(task, manifest.length).await
     }
 
-    /// Checks that the repository has one blob, by samples or by a download, and records the proof.
+    /// Checks that the repository has one blob by downloading it, and records the proof.
     async fn prove(&self, blob: ContentDescriptor, copies: &[OtherCopy]) -> Attempt {
         // Without a copy, nothing shows that a runtime has the layer. The client may only have
         // looked at the manifest, or may read the layer in ranges later.
@@ -385,17 +352,6 @@ impl Prover {
             return Attempt::Retry;
         };
         let same_registry_copy = copy.is_from_same_registry.then_some(copy.task);
-        if copy.is_from_same_registry && blob.length > UNSAMPLED_LAYER_BYTES_MAX {
-            match self.compare_samples(blob, copy.task, &request).await {
-                Comparison::Equal => {
-                    self.record_proof(blob, same_registry_copy);
-                    return Attempt::Done;
-                }
-                Comparison::Different => return Attempt::Done,
-                Comparison::Failed => return Attempt::Retry,
-                Comparison::RangeIgnored => {}
-            }
-        }
         match self.download(blob, request).await {
             Ok(()) => {
                 self.record_proof(blob, same_registry_copy);
@@ -464,63 +420,6 @@ impl Prover {
         }
     }
 
-    async fn compare_samples(
-        &self,
-        blob: ContentDescriptor,
-        copy: TaskId,
-        request: &UpstreamRequest,
-    ) -> Comparison {
-        for range in sample_ranges(blob.length) {
-            let compared = self.compare_range(blob, copy, request, range);
-            match timeout(SAMPLE_TIMEOUT, compared).await {
-                Ok(Some(Comparison::Equal)) => {}
-                Ok(Some(other)) => return other,
-                Ok(None) | Err(_) => return Comparison::Failed,
-            }
-        }
-        Comparison::Equal
-    }
-
-    /// Returns `None` if the registry or the copy does not deliver the range.
-    async fn compare_range(
-        &self,
-        blob: ContentDescriptor,
-        copy: TaskId,
-        request: &UpstreamRequest,
-        range: Range<u64>,
-    ) -> Option<Comparison> {
-        let ranges = [range.clone()];
-        // The request goes to the URL that the registry has last redirected this client to, if that
-        // is cached, and otherwise to the registry.
-        let followed = self
-            .upstream
-            .get_ranges_via_cached_redirect(request, &ranges);
-        let response = followed.await.ok()?.response;
-        let served_range = content_range(response.headers());
-        match response.status() {
-            StatusCode::PARTIAL_CONTENT if served_range == Some((range.clone(), blob.length)) => {}
-            StatusCode::PARTIAL_CONTENT | StatusCode::OK => return Some(Comparison::RangeIgnored),
-            _ => return None,
-        }
-        let body = Limited::new(response.into_body(), SAMPLE_BYTES as usize);
-        let served = body.collect().await.ok()?.to_bytes();
-        let expected = self
-            .images
-            .blob_copies()
-            .read(copy, blob.length, range)
-            .await?;
-        if served != expected {
-            tracing::warn!(
-                registry = %self.repository.registry,
-                repository = self.repository.name,
-                digest = %blob.digest,
-                "a repository serves bytes that do not match the blob's digest"
-            );
-            return Some(Comparison::Different);
-        }
-        Some(Comparison::Equal)
-    }
-
     /// Pulls some content into the repository's own task. It succeeds only if the digest matches.
     async fn download(
         &self,
@@ -560,13 +459,4 @@ impl Prover {
         let facts = self.images.facts();
         facts.record(&self.scope, subject, value, WallTime::now());
     }
-}
-
-/// Returns the ranges of a proof by samples. The last range is the end of the layer, where gzip has
-/// a checksum of all its content (RFC 1952, 2.3.1).
-fn sample_ranges(length: u64) -> Vec<Range<u64>> {
-    let last_start = length - SAMPLE_BYTES;
-    let random_starts = (1..SAMPLE_COUNT).map(|_| rand::random_range(0..last_start));
-    let starts = random_starts.chain([last_start]);
-    starts.map(|start| start..start + SAMPLE_BYTES).collect()
 }

@@ -112,7 +112,7 @@ async fn conditional_and_unusual_requests_pass_through() {
 }
 
 #[tokio::test]
-async fn multiple_ranges_are_served_together_or_refused() {
+async fn multiple_ranges_are_served_together_or_forwarded() {
     let (registry, proxy) = mirrored().await;
     let (head, body) = proxy
         .get(&blob_path(), &[("range", "bytes=0-1,500-1099,-3")])
@@ -171,7 +171,7 @@ async fn multiple_ranges_are_served_together_or_refused() {
         416
     );
 
-    // The registry might redirect, which multi-range clients do not follow.
+    // After this status, a snapshotter requests one range at a time.
     let many = format!("bytes={}", vec!["0-0"; 1025].join(","));
     assert_eq!(
         proxy.get(&blob_path(), &[("range", &many)]).await.0.status,
@@ -198,9 +198,10 @@ async fn multiple_ranges_are_served_together_or_refused() {
                 .await
                 .0
                 .status,
-            StatusCode::BAD_REQUEST
+            StatusCode::OK
         );
-        assert!(registry.take().iter().all(|seen| seen.is_check()));
+        let forwarded = registry.take().pop().unwrap();
+        assert_eq!(forwarded.header("range"), Some("bytes=0-1,4-5"));
     }
     assert!(registry.take().is_empty());
 }

@@ -57,6 +57,7 @@ async fn start() -> (ScriptedServer, RunningProxy) {
     };
     setup.policies = vec![("registry.example", policy)];
     setup.granted = false;
+    setup.reuses_grants = true;
     (server, setup.start().await)
 }
 

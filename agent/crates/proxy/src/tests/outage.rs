@@ -198,12 +198,17 @@ async fn a_registry_whose_storage_hangs_is_down_for_the_logins_that_it_accepts()
 #[tokio::test(start_paused = true)]
 async fn containerd_gets_a_stale_tag_only_as_its_last_resort() {
     let scene = Scene::start(Seen).await;
-    scene.set(|seen| say(seen, 502, &[]));
     let client = [ALICE[0], ("user-agent", "containerd/v2.2.0")];
-    for (prefix, status) in [("", 502), ("/last-resort", 200)] {
+    let status = async |prefix: &str| {
         let resolve = request("HEAD", &format!("{prefix}/v2/app/manifests/1"), &client);
-        assert_eq!(scene.proxy.send(resolve).await.status(), status);
-    }
+        scene.proxy.send(resolve).await.status()
+    };
+    scene.set(|_| Some(ScriptedReply::Close(Vec::new())));
+    assert!(status("").await.is_server_error());
+    assert_eq!(status("/last-resort").await, 200);
+    // A file without TLS may lack the last entry, and containerd would get this error too.
+    scene.set(|seen| say(seen, 503, &[]));
+    assert_eq!(status("").await, 200);
 }
 
 #[tokio::test(start_paused = true)]
@@ -239,6 +244,7 @@ async fn a_working_registry_authorizes_each_request() {
 async fn a_login_that_has_read_no_layer_gets_only_its_manifest() {
     let scene = Scene::start(Seen).await;
     scene.prepare("app:2", ALICE).await;
+    scene.set(|seen| say(seen, 403, &[]).filter(|_| seen.path.contains("/blobs/")));
     let status = async |path: &str| scene.proxy.get(path, BOB).await.0.status;
     assert_eq!(status("/v2/app/manifests/1").await, 200);
     sleep(SECOND).await;
@@ -409,9 +415,9 @@ async fn allow_covers_a_registry_without_its_storage() {
     let scene = Scene::start(Allow).await;
     scene.prepare("other:1", BOB).await;
     for (status, expected) in [(503, "503"), (500, "200 down")] {
-        scene.set(move |seen| say(seen, status, &[]).filter(|_| !seen.is_probe()));
+        scene.set(move |seen| say(seen, status, &[]).filter(|_| !seen.path.ends_with("/v2/")));
         assert_eq!(scene.pull("app:1", BOB).await, expected);
-        assert_eq!(scene.pull("app:1", STRANGER).await, status.to_string());
+        assert_eq!(scene.pull("app:1", STRANGER).await, expected);
     }
 }
 

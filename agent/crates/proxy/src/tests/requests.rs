@@ -70,7 +70,7 @@ async fn each_client_gets_its_own_tag_and_token() {
         ("GET", "http://registry.example/v2/a/b/tags/list"),
     ];
     let check = |(method, uri): (&'static str, &'static str)| async move {
-        let (registry, proxy) = mirrored().await;
+        let (registry, proxy) = without_grants().await;
         for _ in 0..2 {
             let proxy = &proxy;
             let asked = |credential: &'static str| async move {
@@ -290,9 +290,16 @@ async fn a_malformed_digest_is_refused_as_the_specification_says() {
 }
 
 // S28: ambiguous paths go to the registry, byte for byte.
+async fn without_grants() -> (RecordingRegistry, super::support::RunningProxy) {
+    let registry = RecordingRegistry::start(None, hello).await;
+    let mut setup = ProxySetup::of(&registry);
+    setup.granted = false;
+    (registry, setup.start().await)
+}
+
 #[tokio::test]
 async fn everything_else_passes_untouched() {
-    let (registry, proxy) = mirrored().await;
+    let (registry, proxy) = without_grants().await;
     let blob = blob_path();
     for (method, path) in [
         ("HEAD", blob.clone()),

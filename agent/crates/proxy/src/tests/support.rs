@@ -467,6 +467,8 @@ pub(super) struct ProxySetup {
     pub(super) policies: Vec<(&'static str, ConnectionPolicy)>,
     /// Whether a grant for the blob is preloaded and reused, so the registry is not asked.
     pub(super) granted: bool,
+    /// Whether the grants that the test adds later are reused.
+    pub(super) reuses_grants: bool,
     pub(super) swarm: SwarmBehaviour,
     pub(super) tags: Option<(TagTtls, Arc<dyn TagHomes>)>,
     /// Proxies that share this stand for a cluster.
@@ -484,6 +486,7 @@ impl ProxySetup {
             hosts: hosts.into(),
             policies: Vec::new(),
             granted: true,
+            reuses_grants: false,
             swarm: SwarmBehaviour::Gives,
             tags: None,
             facts: Arc::new(FactStore::without_peers_or_disk()),
@@ -524,7 +527,7 @@ impl ProxySetup {
             metrics.clone(),
         )
         .unwrap();
-        if self.granted {
+        if self.granted || self.reuses_grants {
             let ttls = Duration::from_nanos(1).into();
             let pipeline = &mut proxy.pipeline;
             pipeline.configure_registries(|registries| registries.tags.ttls = ttls);

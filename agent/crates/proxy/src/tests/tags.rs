@@ -327,18 +327,20 @@ async fn without_a_ttl_tags_are_known_while_the_registry_is_down() {
     second.assert_gets("Basic carol", 1).await;
     assert_eq!(cluster.request_counts(), (3, 0));
     cluster.behaviour.down.store(true, Ordering::SeqCst);
-    // The more recent of the two agents' results wins.
-    first.assert_gets("Basic alice", 1).await;
+    // The more recent of the two agents' results wins, and Alice has not pulled that image.
+    assert_eq!(
+        first.get_tag("Basic alice").await.0,
+        StatusCode::SERVICE_UNAVAILABLE
+    );
     second.assert_gets("Basic carol", 1).await;
     // A login counts on all nodes.
     first.assert_gets("Basic carol", 1).await;
-    second.assert_gets("Basic alice", 1).await;
     assert_eq!(
         first.get_tag("Basic bob").await.0,
         StatusCode::SERVICE_UNAVAILABLE
     );
     let no_cache = [
-        ("authorization", "Basic alice"),
+        ("authorization", "Basic carol"),
         ("accept", IMAGE),
         ("cache-control", "max-age=0, no-cache"),
     ];
@@ -349,7 +351,7 @@ async fn without_a_ttl_tags_are_known_while_the_registry_is_down() {
     // A login expires after a day.
     tokio::time::advance(CREDENTIALS_TTL).await;
     assert_eq!(
-        first.get_tag("Basic alice").await.0,
+        first.get_tag("Basic carol").await.0,
         StatusCode::SERVICE_UNAVAILABLE
     );
 }

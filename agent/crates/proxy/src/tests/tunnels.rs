@@ -235,9 +235,7 @@ async fn a_hijacked_host_is_served_with_the_operators_certificate() {
         ..ConnectionPolicy::default()
     };
     setup.policies = vec![("registry.example", policy)];
-    setup.granted = false;
     let proxy = setup.start().await;
-    proxy.grant("https://registry.example:443", "library/busybox", &[]);
     for (path, length) in [(blob_path(), 1500), ("/v2/".into(), HELLO.len())] {
         let stream = connect_tls(
             &proxy,

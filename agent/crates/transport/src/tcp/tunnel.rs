@@ -23,9 +23,7 @@ use crate::peer::unmap_ipv4;
 use crate::quic::Timing;
 
 /// The first byte of a tunnel. No TLS handshake begins with it, so tunnels and TLS connections can
-/// share a port. It is nevertheless a valid TLS record type, that of application data. An agent of
-/// an earlier release, which has no tunnels, therefore waits for the rest of the record. If the
-/// type were invalid, that agent would log the dialler as a rejected peer.
+/// share a port.
 pub(super) const GREETING: u8 = 0x17;
 /// The largest datagram. It equals the largest that QUIC sends. A member that receives a longer one
 /// closes the tunnel.

@@ -108,6 +108,8 @@ fn a_range_with_a_digest_is_verified_or_forwarded() {
         ("the blob is coming", short(), asked(&[], |it| it.is_pulling_whole_blob = true), Forward),
         ("whole pieces", layer(0..4 * MIB), asked(&[], |_| {}), Forward),
         ("a verified copy", short(), asked(&[HasVerifiedRange(Whole)], |_| {}), serve(Whole)),
+        ("this node's own pieces are not verified yet", short(),
+            asked(&[HasVerifiedRange(Whole)], |it| it.is_pulling_whole_blob = true), Forward),
         ("the blob is here", short(), cold(|it| it.has_whole_blob = true), serve(Whole)),
         ("verified first", short(), cold(|it| it.verifies_before_stream = true), serve(Whole)),
         ("a chunk", long(), asked(&[], |_| {}), download(Whole)),

@@ -9,6 +9,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use darter_common::clock;
+use darter_common::lock::lock;
 use darter_common::registry::Resource;
 use darter_swarm::retry::ErrorClass;
 use darter_upstream::UpstreamError;
@@ -18,7 +19,7 @@ use futures_util::{FutureExt as _, StreamExt as _};
 
 use super::attempt::{self, Attempt, PendingAttempt};
 use super::stale::{CandidateRequest, StaleResponder};
-use crate::client_request::ClientRequest;
+use crate::client_request::{ClientRequest, Symptom};
 use crate::outage::failover::{Action, Candidate, Event, Failover, FinalError, StaleKind};
 use crate::outage::route::{AttemptFailure, RouteConfig, RouteId};
 use crate::outcome::{Failure, Outcome};
@@ -104,6 +105,7 @@ impl FailoverDriver<'_> {
                 Some(Attempt { request, result }) = attempts.next() => match result {
                     Err(failure) if failure.may_be_outage() => {
                         let summary = summarize_for_failover(&failure);
+                        *lock(&request.notes.symptom) = symptom_of(&failure);
                         if Arc::ptr_eq(&request, self.direct_route_request) {
                             direct_route_failure = Some(failure);
                             Event::AttemptFailed(RouteId::Own, summary)
@@ -190,6 +192,18 @@ impl FailoverDriver<'_> {
             request: self.direct_route_request.clone(),
             result: Err(failure),
         })
+    }
+}
+
+fn symptom_of(failure: &Failure) -> Symptom {
+    match failure {
+        Failure::ErrorResponse { status, .. } if status.is_server_error() => Symptom::ServerError,
+        Failure::NoUsableResponse(error) => match **error {
+            UpstreamError::ServerErrorStatus(_) => Symptom::ServerError,
+            UpstreamError::Stalled => Symptom::Silence,
+            _ => Symptom::Other,
+        },
+        _ => Symptom::Other,
     }
 }
 

@@ -4,12 +4,14 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use darter_common::expiring::Expiring;
+use darter_common::lock::lock;
+use darter_common::quirks::Quirk;
 use darter_config::WhenRegistryDown;
 use darter_exchange::reports::{HOT_RESTART_MAX, MemberQueries};
 use tokio::time::{Instant, sleep};
 
 use crate::authorize::StaleTerms;
-use crate::client_request::ClientRequest;
+use crate::client_request::{ClientRequest, Symptom};
 use crate::outage::failover::{Candidate, StaleKind};
 use crate::outage::{Cause, StaleResponse};
 use crate::outcome::Outcome;
@@ -47,7 +49,7 @@ impl StaleResponder<'_> {
                 Cause::ServerError | Cause::Slow => Cause::Outage,
                 cause => cause,
             };
-            if let Some(terms) = terms(cause, request)
+            if let Some(terms) = terms(cause, request, self.awaits_last_resort(request).await)
                 && let Some(stale) = adapter.stale_response(terms).await
             {
                 // `confirmed_at` is when the upstream last confirmed the content. A challenge or a
@@ -100,11 +102,32 @@ impl StaleResponder<'_> {
         candidates: &'a [CandidateRequest],
     ) -> Vec<(Cause, StaleTerms, &'a Arc<ClientRequest>)> {
         let storage_outage = self.storage_outage(candidates).await;
-        let with_terms = |(candidate, request): &'a CandidateRequest| {
+        let mut allowed = Vec::new();
+        for (candidate, request) in candidates {
             let cause = storage_outage.unwrap_or(candidate.cause);
-            Some((cause, terms(cause, request)?, request))
-        };
-        candidates.iter().filter_map(with_terms).collect()
+            let terms = terms(cause, request, self.awaits_last_resort(request).await);
+            allowed.extend(terms.map(|terms| (cause, terms, request)));
+        }
+        allowed
+    }
+
+    /// Returns whether containerd must try the registry itself before it gets a stale response.
+    ///
+    /// A `hosts.toml` without TLS is written by hand, and may have no last resort. Its client is
+    /// served at once if it is bound to fail too: the registry hangs or sends server errors, or the
+    /// node has lost its network.
+    async fn awaits_last_resort(&self, request: &ClientRequest) -> bool {
+        if !request.asks_again_as_last_resort() {
+            return false;
+        }
+        let symptom = *lock(&request.notes.symptom);
+        match (symptom, self.member_queries.get()) {
+            (Symptom::Silence, _) if request.quirks.has(Quirk::WaitsForEver) => false,
+            _ if request.is_over_tls => true,
+            (Symptom::Silence | Symptom::ServerError, _) => false,
+            (Symptom::Other, Some(member_queries)) => !member_queries.is_cut_off().await,
+            (Symptom::Other, None) => true,
+        }
     }
 
     /// Returns the kind of outage if an upstream that responds to probes has lost its storage.
@@ -169,7 +192,7 @@ impl StaleResponder<'_> {
 
 /// Returns the terms on which a request may get a stale response, or `None` if it must fail as it
 /// would without the agent.
-fn terms(cause: Cause, request: &ClientRequest) -> Option<StaleTerms> {
+fn terms(cause: Cause, request: &ClientRequest, awaits_last_resort: bool) -> Option<StaleTerms> {
     // What a client can provoke must not widen its access.
     let own_grants = StaleTerms {
         policy: match request.outage_policy {
@@ -178,6 +201,7 @@ fn terms(cause: Cause, request: &ClientRequest) -> Option<StaleTerms> {
         },
         has_node_identity: false,
         is_public_only: false,
+        awaits_last_resort,
     };
     match cause {
         Cause::Outage => Some(StaleTerms {
