@@ -170,6 +170,26 @@ impl StaleSearch<'_> {
         })
     }
 
+    /// Returns whether the hub has served the requested item to this client, or may have: the
+    /// commit's listing would tell, but no member that has it is running.
+    pub(super) async fn may_have_been_served(&self) -> bool {
+        if let Some(stale) = self.run().await {
+            return !matches!(stale.content, StaleContent::Absent(_));
+        }
+        let hub_facts = self.hub_facts;
+        let revision = hub_facts.local_fact(&hub_facts.revision_subject());
+        let Some(FactValue::Text(commit)) = revision.value() else {
+            return false;
+        };
+        let listing =
+            hub_facts.local_fact(&HubItem::ROOT_LISTING.subject(FIRST_PAGE_QUERY, commit));
+        let Some(saved) = listing.response() else {
+            return false;
+        };
+        let body = documents::open(&self.services.blobs, &hub_facts.repository, saved);
+        self.may_list(&listing).await && body.await.is_none()
+    }
+
     /// Fetches the cluster's facts about `subjects` and about the client's grants. Returns a
     /// function that says whether the client may have the content of a fact.
     async fn access_check(
