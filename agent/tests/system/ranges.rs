@@ -263,14 +263,13 @@ async fn ranges_of_a_layer_that_exceeds_the_cache_are_only_forwarded() {
 
 #[tokio::test(start_paused = true)]
 async fn a_damaged_range_reaches_no_later_client() {
-    let scene = Scene::start(8 * MIB).await;
     for path in [&layer(8 * MIB), FILE] {
         for span in [(5000, 6000), (2 * MIB, 4 * MIB)] {
+            let scene = Scene::start(8 * MIB).await;
             scene.read_wrong(0, path, span).await;
             for at in [1, 0] {
                 scene.read(at, path, &[span]).await;
             }
-            scene.stage.settled().await;
         }
     }
 }
