@@ -1,11 +1,13 @@
 //! Models of the clients. They follow recordings of the real programs, which `scenes` checks.
 //!
 //! This module has what all of them do: find the source, sign in, follow redirects, retry and
-//! resume. [`habits`] reads from a recording how one program does that. `images`, `models`,
-//! `packages`, `objects` and `files` hold the conversations, and [`own`] runs darter's own clients.
+//! resume. [`habits`] reads from a recording how one program does that, and [`hosts`] has the order
+//! in which containerd tries its hosts. `images`, `models`, `packages`, `objects` and `files` hold
+//! the conversations, and [`own`] runs darter's own clients.
 
 mod files;
 pub(crate) mod habits;
+mod hosts;
 mod images;
 mod models;
 mod objects;
@@ -28,6 +30,7 @@ use crate::settings::AgentPort;
 use crate::users::{User, UserSecret};
 use crate::wire::{self, Arrival, Wire};
 use habits::{Errand, Quirks};
+use hosts::OtherHosts;
 
 /// The real programs try more often, but a world that has not changed gives the same answer.
 const ATTEMPTS_MAX: usize = 3;
@@ -48,6 +51,7 @@ pub(crate) async fn converse(
         entrance: Entrance::of(talk, layout, wire.is_direct()),
         credentials: unasked_credentials(talk, layout),
         cookie: None,
+        other_hosts: OtherHosts::of(talk, layout, wire.is_direct()),
         talk,
         layout,
         wire,
@@ -134,6 +138,7 @@ struct ModelClient<'a, 'w> {
     credentials: HeaderMap,
     /// The cookie jar: a host, whatever its port, and the cookie that it has set.
     cookie: Option<(String, String)>,
+    other_hosts: Option<OtherHosts>,
     wire: &'a mut Wire<'w>,
 }
 
@@ -181,8 +186,8 @@ impl ModelClient<'_, '_> {
         arrival?.whole()
     }
 
-    /// Sends a request and follows its redirects.
-    async fn fetch(
+    /// Sends a request to one host, and follows its redirects.
+    async fn fetch_once(
         &mut self,
         method: Method,
         url: &str,
@@ -241,7 +246,9 @@ impl ModelClient<'_, '_> {
         let mut headers = self.habits.headers(&method, errand);
         if is_home {
             // The pod's own secret answers a challenge, and then replaces the node's.
-            headers.extend(self.wire.sealed_login().map(|it| (AUTHORIZATION, it)));
+            let is_agent = self.entrance.namespace.is_some();
+            let sealed_login = self.wire.sealed_login().filter(|_| is_agent);
+            headers.extend(sealed_login.map(|it| (AUTHORIZATION, it)));
             headers.extend(self.credentials.clone());
         }
         if errand == Errand::Ping {

@@ -101,6 +101,8 @@ fn every_conversation_is_as_good_as_its_twin() {
     for (class, (_, witness)) in failures {
         if class.contains(&plan.shrunk) {
             println!("\n{}", witness.shrink());
+        } else {
+            println!("\n{witness}");
         }
     }
     assert_eq!(

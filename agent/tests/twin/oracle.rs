@@ -30,11 +30,12 @@ use crate::letdown::Letdown;
 use crate::script::{Program, TwinConversation, Way, Wish};
 use crate::settings::{RuleSet, Settings, Via};
 use crate::sources::Visit;
+use crate::users::User;
 use crate::wire::Sightings;
 use crate::world::TwinWorld;
 use history::{History, Lesson};
 
-/// How long a source's refusal holds, and a grant of the outage policy.
+/// How long a source's refusal holds.
 const REFUSAL_TTL: Duration = Duration::from_secs(5);
 
 /// The time that an answer may take to travel, which extends each of these times.
@@ -195,9 +196,11 @@ impl Trial<'_> {
             let is_same = |id| self.sightings.contents.contains(&id);
             it.project == project && it.manifest.is_some_and(is_same)
         };
+        let is_failed_login = |it: &Visit| it.is_from_agent && it.is_failed_login;
         let twists = &self.talk.twists;
         Lesson {
             at: self.began,
+            ended_at: Instant::now(),
             talk: self.talk.undisturbed(),
             has_word: is_clear && heard().any(is_word),
             has_refusal: is_clear
@@ -207,9 +210,11 @@ impl Trial<'_> {
             has_rejection: is_clear && self.visits.iter().any(is_rejection),
             is_troubled: self.sightings.has_stand_in
                 || self.direct.outcome.as_ref().is_err_and(Letdown::is_trouble),
+            received: self.sightings.contents.clone(),
             cached: if self.outcome.is_ok()
                 && self.is_alone()
                 && self.counts.misses == 0
+                && self.sightings.bypassed.is_none()
                 && !self.is_blind()
             {
                 self.sightings.contents.clone()
@@ -217,13 +222,14 @@ impl Trial<'_> {
                 BTreeSet::new()
             },
             has_succeeded: self.outcome.is_ok(),
-            has_failed_login: is_clear && self.visits.iter().any(|it| it.is_failed_login),
+            has_failed_login: is_clear && self.visits.iter().any(is_failed_login),
             skipped: self.sightings.skipped.clone(),
             is_first_pull: !earlier.iter().any(is_earlier_pull),
             is_calm: is_clear
                 && twists.hiccup.is_none()
                 && twists.mishap.is_none()
-                && !self.is_outage(),
+                && self.sightings.bypassed.is_none()
+                && !self.is_troubled(),
             is_settled: false,
         }
     }
@@ -287,8 +293,43 @@ impl Trial<'_> {
     }
 
     /// Returns whether the twin finds the source in trouble, now or so lately that it still counts.
-    pub(crate) fn is_outage(&self) -> bool {
+    fn is_troubled(&self) -> bool {
         self.recent_failures().iter().any(Letdown::is_trouble)
+    }
+
+    /// Returns whether a real outage fails the twin while the conversation lasts.
+    pub(crate) fn is_outage(&self) -> bool {
+        let mut worlds = self.troubled_worlds();
+        worlds.any(|world| world.is_out(self.talk.project))
+    }
+
+    /// Returns whether trouble of any kind leaves containerd only its last resort.
+    pub(crate) fn is_at_last_resort(&self) -> bool {
+        self.talk.has_last_resort() && self.troubled_worlds().next().is_some()
+    }
+
+    /// Returns whether the cluster may stand in for the source at all. Outside an outage, it may
+    /// only serve a public image to containerd's last resort.
+    fn may_stand_in(&self) -> bool {
+        self.settings.when_down != WhenRegistryDown::Deny
+            && matches!(self.kind(), SiteKind::Registry | SiteKind::Hub)
+            && (self.is_outage()
+                || self.is_at_last_resort() && rights::is_seen(self, User::Anonymous))
+    }
+
+    /// Returns the states during the conversation in which trouble fails the undisturbed twin.
+    fn troubled_worlds(&self) -> impl Iterator<Item = &TwinWorld> {
+        let calm = self.twin.undisturbed();
+        let worlds = self.history.worlds_since(self.began, Duration::ZERO);
+        worlds.filter(move |world| {
+            let outcome = direct::play(&calm, world).outcome;
+            outcome.is_err_and(|it| it.is_trouble())
+        })
+    }
+
+    /// Returns whether only the agents cannot reach the client's registry.
+    pub(crate) fn are_agents_cut_off(&self) -> bool {
+        self.world.agents_trouble(self.talk.project.site).is_some()
     }
 
     /// Returns whether the client has itself addressed a request to `host`.

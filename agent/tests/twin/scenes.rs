@@ -18,7 +18,7 @@ use crate::world::{Change, PUBLIC_NAME, ProjectId, Trouble, TroubleScope, TwinWo
 #[test]
 fn each_model_client_follows_its_recording() {
     for (program, name) in RECORDED {
-        // The models have no fallback from a mirror, which would hide an agent's failures.
+        // A scene has no agent, and so no mirror to fall back from.
         let scenes = Recording::of(name).unwrap().scenes.into_iter();
         for scene in scenes.filter(|scene| scene.name != "mirror-busy") {
             let (talk, world) = stage(program, &scene);

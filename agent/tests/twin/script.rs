@@ -182,6 +182,11 @@ impl TwinConversation {
             && self.project.site == Site::Second
     }
 
+    /// Returns whether the client tries its agent, then the registry, and then the agent again.
+    pub(crate) fn has_last_resort(&self) -> bool {
+        (self.program, self.way) == (Program::Containerd, Way::Mirror)
+    }
+
     pub(crate) fn tag(&self) -> Option<Tag> {
         match self.wish {
             Wish::Named(tag) | Wish::OneFile(tag) => Some(tag),

@@ -85,6 +85,8 @@ pub(crate) struct Visit {
     /// Whether it asks for the first byte alone.
     pub(crate) is_first_byte: bool,
     pub(crate) mishap: Option<Mishap>,
+    /// The offset in the content of the byte that the mishap has damaged.
+    pub(crate) damaged_at: Option<usize>,
     /// The status or the lack of a response, unless it is a success.
     pub(crate) letdown: Option<Letdown>,
 }
@@ -154,18 +156,14 @@ impl Sources {
                     .get("range")
                     .is_some_and(|it| it == "bytes=0-0"),
                 mishap: None,
+                damaged_at: None,
                 letdown: None,
             },
         };
-        let response = match (site, site.kind()) {
-            (Site::Tokens, _) => registry::token(&mut desk),
-            (Site::Storage, _) => files::stored(&mut desk, &path),
-            (Site::Outside, _) => Err(Rejection::NOT_FOUND),
-            (_, SiteKind::Registry) => registry::answer(&mut desk, site, &path),
-            (_, SiteKind::Hub) => hub::answer(&mut desk, &path),
-            (_, SiteKind::Index) => index::answer(&mut desk, &path),
-            (_, SiteKind::Bucket) => bucket::answer(&mut desk, &path),
-            (_, SiteKind::Files) => files::answer(&mut desk, &path),
+        let on_the_way = self.world.agents_trouble(host).filter(|_| is_from_agent);
+        let response = match on_the_way {
+            Some(trouble) => Err(Rejection::Trouble(trouble)),
+            None => desk.serve(site, &path),
         };
         let mut answer = response.map_or_else(Rejection::answer, Answer::Response);
         if let Answer::Response(response) = &mut answer {
@@ -235,6 +233,19 @@ struct Desk<'a> {
 }
 
 impl Desk<'_> {
+    fn serve(&mut self, site: Site, path: &str) -> Handled {
+        match (site, site.kind()) {
+            (Site::Tokens, _) => registry::token(self),
+            (Site::Storage, _) => files::stored(self, path),
+            (Site::Outside, _) => Err(Rejection::NOT_FOUND),
+            (_, SiteKind::Registry) => registry::answer(self, site, path),
+            (_, SiteKind::Hub) => hub::answer(self, path),
+            (_, SiteKind::Index) => index::answer(self, path),
+            (_, SiteKind::Bucket) => bucket::answer(self, path),
+            (_, SiteKind::Files) => files::answer(self, path),
+        }
+    }
+
     fn style(&self, site: Site) -> SiteStyle {
         self.world.layout.style(site)
     }
@@ -334,10 +345,13 @@ impl Desk<'_> {
         self.visit.user
     }
 
-    /// Returns a new signed URL of `content` at the storage.
+    /// Returns a new signed URL of `content` at the storage, whose form agents know.
     fn stored_url(&self, content: &Content) -> String {
         let storage = self.world.layout.url(Site::Storage);
-        format!("{storage}/{}?Signature={}", content.id, self.serial)
+        format!(
+            "{storage}/{}?X-Amz-Date=1&X-Amz-Signature={}",
+            content.id, self.serial
+        )
     }
 
     /// Sends `content` or the requested range of it, with any mishap that is due.
@@ -346,6 +360,7 @@ impl Desk<'_> {
         let length = content.bytes.len();
         let mut head = head.header("etag", &etag).header("accept-ranges", "bytes");
         let mut body = content.bytes.clone();
+        let mut start = 0;
         let is_current = self.header(IF_RANGE).is_none_or(|known| known == etag);
         let range = self.header(RANGE).filter(|_| is_current);
         if let Some(list) = range.as_ref().filter(|it| it.contains(',')) {
@@ -364,6 +379,7 @@ impl Desk<'_> {
             let range = format!("bytes {first}-{last}/{length}");
             head = head.status(206).header("content-range", range);
             body = body.slice(first..=last);
+            start = first;
         }
         head = head.header(CONTENT_LENGTH, body.len());
         if self.request.method() == Method::HEAD {
@@ -379,6 +395,7 @@ impl Desk<'_> {
             Some(Mishap::Damage) => {
                 let mut damaged = body.to_vec();
                 damaged[body.len() / 3] = DAMAGE;
+                self.visit.damaged_at = Some(start + body.len() / 3);
                 body = damaged.into();
             }
             Some(Mishap::Busy) => return Err(Rejection::Trouble(Trouble::Status(503))),

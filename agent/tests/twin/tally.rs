@@ -7,7 +7,6 @@ use std::fmt;
 use darter_config::WhenRegistryDown;
 
 use crate::clock::DAY_S;
-use crate::content::USUAL_BYTES;
 use crate::hiccup::{Fault, RequestKind};
 use crate::known::{KNOWN_FAILURES, KnownFailure};
 use crate::layout::Site;
@@ -22,7 +21,7 @@ use crate::users::User;
 /// A run must have at least one of each kind.
 type ConversationKind = (&'static str, usize, fn(&Trial<'_>) -> bool);
 
-const KINDS: [ConversationKind; 27] = [
+const KINDS: [ConversationKind; 29] = [
     ("succeeded", 350, |it| it.outcome.is_ok()),
     ("failed on both sides", 150, |it| {
         it.outcome.is_err() && it.direct.outcome.is_err()
@@ -31,7 +30,20 @@ const KINDS: [ConversationKind; 27] = [
     ("were served in an outage", 5, |it| {
         it.outcome.is_ok() && it.direct.outcome.is_err() && it.is_outage()
     }),
-    ("had to be", 5, |it| it.cover_age().is_some()),
+    (
+        "were served by containerd's last resort at a limit",
+        0,
+        |it| it.outcome.is_ok() && it.is_at_last_resort() && !it.is_outage(),
+    ),
+    (
+        "got a moved tag while only the agents were cut off",
+        0,
+        |it| it.outcome.is_ok() && it.are_agents_cut_off(),
+    ),
+    ("passed on a 429", 5, |it| {
+        it.letdown().and_then(Letdown::status) == Some(429)
+    }),
+    ("had to be served", 5, |it| it.cover_age().is_some()),
     ("had to be behind a gateway", 1, |it| {
         it.cover_age().is_some() && it.direct.outcome.as_ref().is_err_and(Letdown::is_page)
     }),
@@ -79,13 +91,8 @@ const KINDS: [ConversationKind; 27] = [
     ("had to get a skipped layer of a named registry", 0, |it| {
         it.talk.project.site.is_named() && it.covered_skipped_layers().next().is_some()
     }),
-    ("had to get a short one of an unnamed registry", 0, |it| {
-        let mut layers = it.covered_skipped_layers();
-        !it.talk.project.site.is_named() && layers.any(|it| it.bytes.len() <= USUAL_BYTES)
-    }),
-    ("had to get a long one of an unnamed registry", 0, |it| {
-        let mut layers = it.covered_skipped_layers();
-        !it.talk.project.site.is_named() && layers.any(|it| it.bytes.len() > USUAL_BYTES)
+    ("had to get one of an unnamed registry", 0, |it| {
+        !it.talk.project.site.is_named() && it.covered_skipped_layers().next().is_some()
     }),
     ("skipped a layer that the repository only lists", 1, |it| {
         let project = it.world.project(it.talk.project);

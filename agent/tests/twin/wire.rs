@@ -69,9 +69,12 @@ pub(crate) struct Sightings {
     /// The requests in order, each with its fate if a response came.
     pub(crate) exchanges: Vec<(Request<()>, Option<RequestFate>)>,
     pub(crate) contents: BTreeSet<u32>,
+    /// The secrets in the agent's responses.
     pub(crate) secrets: BTreeSet<UserSecret>,
     /// Whether a response said that the cluster stood in for its source.
     pub(crate) has_stand_in: bool,
+    /// The agent's first failure after which the registry itself served the client.
+    pub(crate) bypassed: Option<Letdown>,
     /// The layers that the client did not request, because it had them.
     pub(crate) skipped: BTreeSet<u32>,
     /// The longest time that a response with status 429 took.
@@ -124,7 +127,13 @@ impl<'a> Wire<'a> {
                 let answer = self.sources.lock().unwrap().answer(host, &request, false);
                 self.receive_answer(answer).await
             }
-            None => self.send_to_agent(address, &request).await,
+            None => {
+                let arrival = self.send_to_agent(address, &request).await;
+                let headers = arrival.iter().map(|it| &it.headers);
+                let secrets = headers.flat_map(UserSecret::all_in_headers);
+                self.sightings.secrets.extend(secrets);
+                arrival
+            }
         };
         if arrival.as_ref().is_some_and(|it| it.status == 429) {
             self.sightings.limit_delay = self.sightings.limit_delay.max(sent_at.elapsed());
@@ -135,6 +144,10 @@ impl<'a> Wire<'a> {
 
     pub(crate) fn note_skipped(&mut self, layer: u32) {
         self.sightings.skipped.insert(layer);
+    }
+
+    pub(crate) fn note_bypass(&mut self, letdown: Letdown) {
+        self.sightings.bypassed.get_or_insert(letdown);
     }
 
     pub(crate) fn is_direct(&self) -> bool {
@@ -244,9 +257,6 @@ impl<'a> Wire<'a> {
         if let Some(Arrival { headers, body, .. }) = arrival {
             sightings.contents.extend(marks(body));
             sightings.has_stand_in |= headers.contains_key("darter-stand-in");
-            sightings
-                .secrets
-                .extend(UserSecret::all_in_headers(headers));
         }
         let fate = arrival.map(|it| (it.status, it.is_cut));
         sightings.exchanges.push((request, fate));

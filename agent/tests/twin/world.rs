@@ -94,6 +94,8 @@ pub(crate) enum TroubleScope {
     SignIns(Site, User),
     /// The cache, but not the registry behind it.
     CacheAlone,
+    /// The agents' requests to a site, but not those of the runtimes.
+    Agents(Site),
 }
 
 /// The way in which a troubled source fails.
@@ -109,6 +111,12 @@ pub(crate) enum Trouble {
     /// It closes the connection without a response.
     Disconnect,
     Hang,
+}
+
+impl Trouble {
+    fn is_limit(self) -> bool {
+        matches!(self, Self::Status(429) | Self::Pause(429))
+    }
 }
 
 #[derive(Clone, Debug)]
@@ -236,20 +244,24 @@ impl TwinWorld {
     /// Returns whether the site or its token service fails for everybody, in a way that no client
     /// can cause.
     pub(crate) fn is_down(&self, site: Site) -> bool {
-        let troubles = [
-            self.trouble(site, None, User::Anonymous),
-            self.token_trouble(site, User::Anonymous),
-        ];
-        troubles
-            .into_iter()
-            .flatten()
-            .any(|it| !matches!(it, Trouble::Status(429) | Trouble::Pause(429)))
+        let has_tokens = self.layout.style(site).sign_in.has_token_service();
+        // No trouble is ever for this account alone.
+        let tokens = self.token_trouble(site, User::Robot).filter(|_| has_tokens);
+        let troubles = [self.trouble(site, None, User::Robot), tokens];
+        troubles.into_iter().flatten().any(|it| !it.is_limit())
+    }
+
+    /// Returns whether a project is in a real outage: its site is down, or fails everybody who
+    /// needs the project's storage.
+    pub(crate) fn is_out(&self, project: ProjectId) -> bool {
+        let storage = [self.project_trouble(project), self.blob_trouble(project)];
+        self.is_down(project.site) || storage.into_iter().flatten().any(|it| !it.is_limit())
     }
 
     /// Returns whether a project fails for everybody, with a status that no limiter sends.
     pub(crate) fn has_dead_back_end(&self, project: ProjectId) -> bool {
-        let trouble =
-            self.latest_trouble(|it| matches!(it, TroubleScope::Project(it) if it == project));
+        let troubles = [self.project_trouble(project), self.blob_trouble(project)];
+        let trouble = troubles.into_iter().flatten().next();
         matches!(trouble, Some(Trouble::Status(500 | 502 | 504)))
     }
 
@@ -267,11 +279,17 @@ impl TwinWorld {
                 self.layout.fail_together(down, site) && limited == user.account()
             }
             TroubleScope::CacheAlone => self.layout.host(site) == Site::Cache,
-            TroubleScope::Blobs(_)
+            TroubleScope::Agents(_)
+            | TroubleScope::Blobs(_)
             | TroubleScope::Pulls(_)
             | TroubleScope::Tokens(_)
             | TroubleScope::SignIns(..) => false,
         })
+    }
+
+    /// Returns the trouble that only an agent's request to `site` meets.
+    pub(crate) fn agents_trouble(&self, site: Site) -> Option<Trouble> {
+        self.latest_trouble(|scope| scope == TroubleScope::Agents(site))
     }
 
     /// Returns the trouble that an admitted request for a blob meets.
@@ -293,6 +311,10 @@ impl TwinWorld {
             }
             _ => false,
         })
+    }
+
+    fn project_trouble(&self, project: ProjectId) -> Option<Trouble> {
+        self.latest_trouble(|scope| scope == TroubleScope::Project(project))
     }
 
     fn latest_trouble(&self, hits: impl Fn(TroubleScope) -> bool) -> Option<Trouble> {

@@ -3,16 +3,12 @@
 
 use std::time::Duration;
 
-use super::rights::GRANT_TTL;
-use super::{Breach, Finding, TRAVEL, Trial};
+use super::rights::opted_grant_age;
+use super::{Breach, Finding, Trial};
 use crate::sources::Visit;
 
 pub(super) fn check(trial: &Trial<'_>) -> Option<Finding> {
     let project = trial.talk.project;
-    let age = match trial.settings.manifest_ttl() {
-        Duration::ZERO => Duration::ZERO,
-        ttl => ttl + TRAVEL,
-    };
     let is_blocked = |id: &&u32, age| {
         let mut worlds = trial.history.worlds_since(trial.began, age);
         worlds.all(|world| world.project(project).blocked.contains_key(id))
@@ -20,9 +16,8 @@ pub(super) fn check(trial: &Trial<'_>) -> Option<Finding> {
     let mut received = trial.sightings.contents.iter();
     let id = received.find(|id| is_blocked(id, Duration::ZERO))?;
     let sends_get = !trial.world.layout.style(project.site).meters_pulls
-        && !trial.is_outage()
-        && is_blocked(&id, age)
-        && (is_blocked(&id, GRANT_TTL + TRAVEL) || !has_grant(trial));
+        && !trial.may_stand_in()
+        && is_blocked(&id, opted_grant_age(trial));
     let variety = match () {
         () if trial.is_shared_repository() => return None,
         () if has_seen_refusal(trial, *id) => "seen",
@@ -33,16 +28,6 @@ pub(super) fn check(trial: &Trial<'_>) -> Option<Finding> {
     Some(trial.finding(Breach::BlockedBytes, variety, detail))
 }
 
-/// Returns whether the client's node may still have the grant from an earlier GET of this user.
-fn has_grant(trial: &Trial<'_>) -> bool {
-    let talk = trial.talk;
-    trial.history.all_lessons().any(|it| {
-        (it.talk.node, it.talk.user, it.talk.project) == (talk.node, talk.user, talk.project)
-            && it.has_succeeded
-            && it.at + GRANT_TTL + TRAVEL > trial.began
-    })
-}
-
 /// Returns whether an agent has been refused this manifest before the conversation.
 pub(super) fn has_seen_refusal(trial: &Trial<'_>, manifest: u32) -> bool {
     let is_refusal = |visit: &Visit| {
@@ -50,7 +35,6 @@ pub(super) fn has_seen_refusal(trial: &Trial<'_>, manifest: u32) -> bool {
             && visit.is_blocked
             && (visit.project, visit.manifest) == (Some(trial.talk.project), Some(manifest))
             && visit.at < trial.began
-            && trial.history.is_stored(visit.at)
     };
     trial.all_visits.iter().any(is_refusal)
 }

@@ -3,19 +3,17 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use darter_config::WhenRegistryDown;
 
 use super::{Breach, Finding, TRAVEL, Trial};
 use crate::content::{DAMAGE, marks};
 use crate::direct;
 use crate::layout::SiteKind;
-use crate::letdown::Letdown;
 use crate::script::{Program, Wish};
-use crate::sources::Mishap;
+use crate::sources::{Mishap, Visit};
 use crate::users::User;
 
-/// How long one check of a file covers a client's ranges.
-const FILE_CHECK_TTL: Duration = Duration::from_secs(3);
+/// The length of each end by which an agent revalidates a file without a digest.
+pub(super) const FILE_END_BYTES: usize = 16 << 10;
 
 /// Longer than any world lasts.
 const FOR_EVER: Duration = Duration::from_secs(1 << 30);
@@ -58,29 +56,23 @@ pub(super) fn check(trial: &Trial<'_>) -> Option<Finding> {
 fn age_max(trial: &Trial<'_>) -> Duration {
     let talk = trial.talk;
     let ttl = match trial.kind() {
-        SiteKind::Bucket => return Duration::ZERO,
         SiteKind::Registry => trial.settings.tag_age_max(talk.project.site),
-        SiteKind::Files if talk.twists.range.is_some() && !talk.twists.no_cache => FILE_CHECK_TTL,
         _ => Duration::ZERO,
     };
     // Neither a hiccup nor trouble that has ended excuses an old version.
-    let failures: Vec<_> = match trial.direct.outcome {
-        Ok(_) => Vec::new(),
-        Err(_) => trial.failures_within(Duration::ZERO).collect(),
-    };
-    if trial.is_shared_repository() && !failures.is_empty() {
+    let fails = trial.direct.outcome.is_err();
+    if fails
+        && trial.is_shared_repository()
+        && trial.failures_within(Duration::ZERO).next().is_some()
+    {
         return FOR_EVER;
     }
-    if trial.settings.when_down == WhenRegistryDown::Deny
-        || !failures.iter().any(Letdown::is_trouble)
-    {
+    if !fails || !trial.may_stand_in() {
         return if ttl.is_zero() { ttl } else { ttl + TRAVEL };
     }
     // The source's newest word wins.
-    let newest_word = trial.history.stored_lessons().find(|lesson| {
-        let other = &lesson.talk;
-        lesson.has_word
-            && (other.project, other.tag(), other.way) == (talk.project, talk.tag(), talk.way)
+    let newest_word = trial.history.binding_lessons().find(|lesson| {
+        lesson.has_word && (lesson.talk.project, lesson.talk.tag()) == (talk.project, talk.tag())
     });
     ttl + newest_word.map_or(FOR_EVER, |word| trial.began - word.at)
 }
@@ -102,33 +94,43 @@ fn was_right_within(trial: &Trial<'_>, saved: &[Bytes], age: Duration) -> bool {
     })
 }
 
-/// Returns whether the agent had no means to notice the source's damage.
+/// Returns whether each damaged byte came straight from the source, or nobody could know better.
 fn may_be_damaged(trial: &Trial<'_>, saved: &[Bytes]) -> bool {
     let twists = &trial.talk.twists;
-    let mut damaged = saved.iter().filter(|bytes| bytes.contains(&DAMAGE));
     let has_digest = match trial.kind() {
         SiteKind::Files => twists.claim.is_some(),
         // A store sends a checksum with a whole object only.
         SiteKind::Bucket => matches!(trial.talk.wish, Wish::OneFile(_)),
-        // Only the plain path of a blob at its registry, or of a file at its hub, names a digest.
-        SiteKind::Registry => twists.decoy.is_none() && !trial.is_astray(),
-        SiteKind::Hub => twists.decoy.is_none(),
         _ => true,
     };
-    let is_passed = trial.counts.shared_bytes == 0;
-    let is_checked = has_digest && twists.range.is_none() && !is_passed;
-    // The cluster keeps such damage, until a client asks for the source's bytes.
-    let visits = if twists.no_cache && trial.is_alone() && !trial.is_outage() {
+    // The counter includes the bytes of other conversations.
+    let is_forwarded = trial.counts.shared_bytes == 0 || !trial.is_alone();
+    let is_own = twists.mishap == Some(Mishap::Damage) && is_forwarded;
+    let present = if is_own || !has_digest {
         trial.visits
     } else {
-        trial.all_visits
+        &[]
     };
-    let is_from_source = |bytes: &Bytes| {
-        let contents = marks(bytes);
-        let mut damages = visits.iter().filter(|it| it.mishap == Some(Mishap::Damage));
-        damages.any(|it| it.content.is_some_and(|id| contents.contains(&id)))
-    };
-    !is_checked && damaged.all(is_from_source)
+    let is_believed = !has_digest && !(twists.no_cache && trial.is_alone());
+    let earlier = trial.all_visits.iter();
+    let earlier = earlier.filter(|it| is_believed && has_right_ends(trial, it));
+    let damages = present.iter().chain(earlier);
+    let damaged: Vec<_> = damages
+        .filter_map(|it| it.damaged_at.and(it.content))
+        .collect();
+    let mut saved = saved.iter().filter(|bytes| bytes.contains(&DAMAGE));
+    saved.all(|bytes| marks(bytes).iter().any(|id| damaged.contains(id)))
+}
+
+/// Returns whether a response was damaged where no revalidation looks. The signature of an S3
+/// request lets the agent read no other range.
+fn has_right_ends(trial: &Trial<'_>, visit: &Visit) -> bool {
+    visit.damaged_at.is_some_and(|offset| {
+        let mut contents = trial.world.contents();
+        let content = contents.find(|it| Some(it.id) == visit.content).unwrap();
+        let middle = FILE_END_BYTES..content.bytes.len().saturating_sub(FILE_END_BYTES);
+        middle.contains(&offset) || trial.kind() == SiteKind::Bucket
+    })
 }
 
 /// Compares two results, apart from damaged bytes.

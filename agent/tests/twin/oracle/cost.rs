@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use super::bytes::FILE_END_BYTES;
 use super::history::{Lesson, SETTLING};
 use super::{Breach, Finding, Trial};
 use crate::content::{Content, SHARED_BYTES_MIN};
@@ -22,10 +23,6 @@ const IDLE: Duration = Duration::from_secs(3600);
 /// Even a full cache holds the layers of this many conversations, as it evicts the oldest first.
 const CONVERSATIONS_CACHED_MIN: usize = 3;
 
-/// A repository proves a longer layer by ranges, if its registry has served that layer before.
-const WHOLE_PROOF_BYTES_MAX: usize = 1 << 20;
-const RANGE_PROOF_BYTES: usize = 4 * (64 << 10);
-
 pub(super) fn check_traffic(trial: &Trial<'_>) -> Option<Finding> {
     let project = trial.world.project(trial.talk.project);
     let sent = |visits: &[Visit]| -> usize {
@@ -41,15 +38,30 @@ pub(super) fn check_traffic(trial: &Trial<'_>) -> Option<Finding> {
     let layers = project.contents();
     let layers: BTreeMap<_, _> = layers.map(|layer| (layer.id, layer)).collect();
     let proofs: usize = layers.values().map(|it| proof_bytes(trial, it)).sum();
+    let extra = proofs + revalidation_bytes(trial) + whole_download_bytes(trial);
     // A probe for a file's length costs a byte, even if the twin reads nothing long.
     let is_excessive =
-        shared.saturating_sub(proofs) * 100 > direct.max(SHARED_BYTES_MIN / 64) * percent_max;
-    let verifies_first =
-        trial.talk.twists.range.is_some() && trial.settings.verify == "before_stream";
-    (is_excessive && !verifies_first && is_without_faults(trial)).then(|| {
+        shared.saturating_sub(extra) * 100 > direct.max(SHARED_BYTES_MIN / 64) * percent_max;
+    (is_excessive && is_without_faults(trial)).then(|| {
         let detail = format!("the sources sent {shared} bytes instead of {direct}");
         trial.finding(Breach::Overfetch, variety, detail)
     })
+}
+
+/// Returns the bytes of the ends by which a file without a digest is revalidated.
+fn revalidation_bytes(trial: &Trial<'_>) -> usize {
+    let downloads = trial.sightings.exchanges.len().max(1);
+    usize::from(trial.kind() == SiteKind::Files) * downloads * 2 * FILE_END_BYTES
+}
+
+/// Returns the length of the download that verifies a range, since a digest covers only the whole.
+fn whole_download_bytes(trial: &Trial<'_>) -> usize {
+    if trial.talk.twists.range.is_none() || trial.kind() == SiteKind::Files {
+        return 0;
+    }
+    let mut contents = trial.world.contents();
+    let content = contents.find(|it| trial.sightings.contents.contains(&it.id));
+    content.map_or(0, |it| it.bytes.len())
 }
 
 /// Returns the bytes with which the repository may prove that it has a layer that the client has
@@ -70,13 +82,10 @@ fn proof_bytes(trial: &Trial<'_>, layer: &Content) -> usize {
         served.map(|it| it.talk.project.site)
     };
     let site = talk.project.site;
-    let length = layer.bytes.len();
     if is_proved || site.is_named() && holders().any(Site::is_named) {
         0
-    } else if length > WHOLE_PROOF_BYTES_MAX && holders().any(|it| it == site) {
-        RANGE_PROOF_BYTES
     } else {
-        length
+        layer.bytes.len()
     }
 }
 
@@ -116,9 +125,11 @@ pub(super) fn check_reason(trial: &Trial<'_>) -> Option<Finding> {
     let long_bytes: usize = lengths.filter(|length| *length >= SHARED_BYTES_MIN).sum();
     // The admin port reports blind tunnels by host.
     let is_explained = trial.counts.misses > 0 || trial.is_blind();
+    let has_left_agent = trial.sightings.bypassed.is_some();
     let is_shared = trial.counts.shared_bytes >= long_bytes as u64;
     (!is_shared
         && !is_explained
+        && !has_left_agent
         && trial.is_alone()
         && !trial.is_astray()
         && trial.talk.program != Program::Browser)
@@ -140,6 +151,7 @@ fn is_without_faults(trial: &Trial<'_>) -> bool {
     trial.outcome.is_ok()
         && trial.direct.outcome.is_ok()
         && !trial.is_cache_alone_down()
+        && trial.sightings.bypassed.is_none()
         && trial.is_alone()
         && trial.talk.twists.claim.is_none()
         && !trial.is_astray()

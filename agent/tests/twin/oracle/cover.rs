@@ -7,7 +7,6 @@ use super::history::{Lesson, SETTLING};
 use super::rights::{GRANT_TTL, LOGIN_TTL};
 use super::{Breach, Finding, Trial};
 use crate::layout::{SignIn, Site};
-use crate::letdown::Letdown;
 use crate::script::{Program, TwinConversation};
 use crate::users::User;
 
@@ -73,8 +72,17 @@ fn is_coverable(trial: &Trial<'_>) -> bool {
     );
     // These have a second source with a word of its own.
     let has_cache = [Site::Fronted, Site::Cache].contains(&talk.project.site);
-    let outcome = &trial.direct.outcome;
-    outcome.as_ref().is_err_and(Letdown::is_trouble)
+    let Err(letdown) = &trial.direct.outcome else {
+        return false;
+    };
+    let is_down = trial.world.is_down(talk.project.site);
+    let is_out = is_down || trial.world.has_dead_back_end(talk.project);
+    let is_expected = match letdown.status() {
+        Some(429) => talk.has_last_resort() && talk.user == User::Anonymous,
+        _ => is_out,
+    };
+    letdown.is_trouble()
+        && is_expected
         && (is_runtime || is_hub_client(talk))
         && settings.when_down != WhenRegistryDown::Deny
         && !has_cache

@@ -21,9 +21,14 @@ const LIMIT_DELAY_MAX: Duration = Duration::from_secs(1);
 /// The requests that a registry may reject with 429, for each that it rejects of the twin.
 const LIMITED_REQUESTS_MAX: usize = 2;
 
+/// A part of the message with which an agent refuses to resume a download.
+const UNSAFE_RESUME: &str = "the bytes received earlier may be damaged";
+
 pub(super) fn check(trial: &Trial<'_>) -> Option<Finding> {
     let cut = has_survived_cut(trial).then_some(&Letdown::Cut);
-    let letdown = trial.letdown().or(cut)?;
+    // The registry must not hide a failure of the agent.
+    let letdown = trial.sightings.bypassed.as_ref();
+    let letdown = letdown.or(trial.letdown()).or(cut)?;
     let direct = trial.direct.outcome.as_ref().err();
     if direct.is_some_and(|direct| is_faithful(trial, letdown, direct)) || is_excused(trial) {
         return None;
@@ -70,7 +75,9 @@ pub(super) fn check_limit(trial: &Trial<'_>) -> Option<Finding> {
     };
     let direct = count(&trial.direct.visits);
     let shared = count(trial.visits);
-    (direct > 0 && shared > direct * LIMITED_REQUESTS_MAX).then(|| {
+    // containerd repeats its requests at the registry and at its last resort.
+    let repeated = direct * 2 * usize::from(trial.talk.has_last_resort());
+    (direct > 0 && shared > direct * LIMITED_REQUESTS_MAX + repeated).then(|| {
         let detail = format!("the pull limit rejected {shared} requests instead of {direct}");
         trial.finding(Breach::LateLimit, "requests", detail)
     })
@@ -119,7 +126,7 @@ fn is_later_answer(trial: &Trial<'_>, letdown: &Letdown) -> bool {
     let twists = &trial.talk.twists;
     let has_fault = twists.hiccup.is_some() || twists.mishap.is_some();
     let fails_too = trial.direct.outcome.is_err() && has_fault;
-    (trial.is_outage() || fails_too) && last(trial.visits)
+    (trial.is_troubled() || fails_too) && last(trial.visits)
 }
 
 /// A file is replaced after the cluster has served its start, and before the rest is requested.
@@ -151,7 +158,7 @@ fn is_replayed_challenge(trial: &Trial<'_>, letdown: &Letdown) -> bool {
         && trial.kind() == SiteKind::Registry
         && trial.settings.when_down != WhenRegistryDown::Deny
         && has_login
-        && trial.is_outage()
+        && trial.is_troubled()
 }
 
 /// Returns whether `letdown` passes on the source's failure.
@@ -188,10 +195,13 @@ fn is_excused(trial: &Trial<'_>) -> bool {
     });
     let is_odd =
         talk.program == Program::Browser || trial.is_astray() || talk.twists.decoy.is_some();
-    // Damage to a range stays unnoticed until somebody reads the whole.
-    let is_damaged = trial.all_visits.iter().any(|visit| {
+    let is_damage = |visit: &Visit| {
         visit.mishap == Some(Mishap::Damage) && visit.content.is_some_and(|id| project.holds(id))
-    });
+    };
+    // An agent cannot tell a further range from the resumption of a download that it has aborted.
+    let refuses_resumption = trial.log.iter().any(|it| it.contains(UNSAFE_RESUME));
+    let is_damaged = trial.visits.iter().any(is_damage)
+        || refuses_resumption && trial.all_visits.iter().any(is_damage);
     // The twin has only its own mishap.
     let mut mishaps = trial.visits.iter().filter_map(|visit| visit.mishap);
     // A preheat may be for all agents.
@@ -201,6 +211,7 @@ fn is_excused(trial: &Trial<'_>) -> bool {
         || has_lost_target
         // A real runtime then turns from its mirror to the registry.
         || talk.way == Way::Mirror && trial.is_cache_alone_down()
+        || trial.are_agents_cut_off() && trial.outcome.is_ok()
         || talk.program == Program::Preheat && trial.is_direct_by_rule()
         || trial
             .letdown()

@@ -14,6 +14,7 @@ pub(super) const SETTLING: Duration = Duration::from_secs(10);
 /// The things that an agent has certainly heard from a source in one conversation.
 pub(crate) struct Lesson {
     pub(super) at: Instant,
+    pub(super) ended_at: Instant,
     pub(super) talk: TwinConversation,
     /// The source said what the tag stands for, or that it is gone.
     pub(super) has_word: bool,
@@ -23,6 +24,8 @@ pub(crate) struct Lesson {
     pub(super) has_rejection: bool,
     /// The source was in trouble.
     pub(super) is_troubled: bool,
+    /// The contents of which the client has received a byte.
+    pub(super) received: BTreeSet<u32>,
     /// The contents that the agent has served from the swarm.
     pub(super) cached: BTreeSet<u32>,
     pub(super) has_failed_login: bool,
@@ -121,8 +124,26 @@ impl History {
         lessons.take_while(|lesson| self.is_stored(lesson.at))
     }
 
+    /// Returns the lessons that every member must heed, whoever has left or joined since, newest
+    /// first.
+    pub(super) fn binding_lessons(&self) -> impl Iterator<Item = &Lesson> {
+        let lessons = self.lessons.iter().rev();
+        lessons.filter(|lesson| !self.has_stopped_during(lesson))
+    }
+
+    fn has_stopped_during(&self, lesson: &Lesson) -> bool {
+        let duration = lesson.at..=lesson.ended_at;
+        let mut changes = self.membership.iter();
+        changes.any(|(at, node)| *node == lesson.talk.node && duration.contains(at))
+    }
+
+    /// Returns the state at `time`.
+    pub(super) fn world_at(&self, time: Instant) -> &TwinWorld {
+        self.worlds_since(time, Duration::ZERO).last().unwrap()
+    }
+
     /// Returns whether the members still have what one of them learnt at `time`.
-    pub(super) fn is_stored(&self, time: Instant) -> bool {
+    fn is_stored(&self, time: Instant) -> bool {
         self.lost_at.is_none_or(|at| at + SETTLING <= time)
     }
 

@@ -1,6 +1,7 @@
 //! A model hub in the manner of Hugging Face. The files of a release are `0.bin`, `1.bin` and so
-//! on. Only the long ones have a SHA-256.
+//! on. Most long ones are in LFS and have a SHA-256. The others have only git's SHA-1.
 
+use aws_lc_rs::digest::{Context, SHA1_FOR_LEGACY_USE_ONLY};
 use bytes::Bytes;
 use http::Response;
 use serde_json::json;
@@ -29,7 +30,7 @@ pub(super) fn answer(desk: &mut Desk<'_>, path: &str) -> Handled {
             let release = release(desk, [owner, name], commit)?;
             let content = find(release, file)?;
             let head = head(200).header("x-repo-commit", commit);
-            desk.deliver(head, etag(content), content)
+            desk.deliver(head, &etag(content), content)
         }
         [owner, name, "resolve", revision, file] => {
             desk.visit.reference = Some(revision.to_owned());
@@ -38,10 +39,10 @@ pub(super) fn answer(desk: &mut Desk<'_>, path: &str) -> Handled {
             let commit = release.commit();
             let head = head(200).header("x-repo-commit", commit);
             if desk.style(Site::Hub).offload == Offload::Nothing {
-                return desk.deliver(head, etag(content), content);
+                return desk.deliver(head, &etag(content), content);
             }
             let head = head.header("x-linked-etag", format!("\"{}\"", etag(content)));
-            let head = if is_long(content) {
+            let head = if is_in_lfs(content) {
                 head.status(302)
                     .header("x-linked-size", content.bytes.len())
                     .header("location", desk.stored_url(content))
@@ -80,7 +81,7 @@ fn release<'a>(
 fn listing(release: &Release) -> Response<Bytes> {
     let entry = |(number, content): (usize, &Content)| {
         let size = content.bytes.len();
-        let lfs = is_long(content).then(|| json!({"sha256": content.hex(), "size": size}));
+        let lfs = is_in_lfs(content).then(|| json!({"sha256": content.hex(), "size": size}));
         json!({"rfilename": format!("{number}.bin"), "size": size, "lfs": lfs})
     };
     let siblings: Vec<_> = release.files.iter().enumerate().map(entry).collect();
@@ -91,8 +92,11 @@ fn tree(release: &Release) -> Response<Bytes> {
     let entry = |(number, content): (usize, &Content)| {
         let path = format!("{number}.bin");
         let size = content.bytes.len();
-        let lfs = is_long(content).then(|| json!({"oid": content.hex()}));
-        json!({"type": "file", "path": path, "size": size, "lfs": lfs, "xetHash": content.hex()})
+        let lfs = is_in_lfs(content).then(|| json!({"oid": content.hex()}));
+        let mut entry = json!({"type": "file", "path": path, "size": size, "lfs": lfs});
+        entry["oid"] = etag(content)[..40].into();
+        entry["xetHash"] = content.hex().into();
+        entry
     };
     document(&release.files.iter().enumerate().map(entry).collect())
 }
@@ -103,11 +107,20 @@ fn find<'a>(release: &'a Release, file: &str) -> Result<&'a Content, Rejection> 
     content.ok_or(Rejection::NOT_FOUND)
 }
 
-fn is_long(content: &Content) -> bool {
-    content.bytes.len() >= SHARED_BYTES_MIN
+fn is_in_lfs(content: &Content) -> bool {
+    // Only a SHA-256 can be false here.
+    let is_tokenizer = content.id.is_multiple_of(4) && content.poses_as.is_none();
+    content.bytes.len() >= SHARED_BYTES_MIN && !is_tokenizer
 }
 
-/// Returns the SHA-256 of a long file, or what stands for git's object name.
-fn etag(content: &Content) -> &str {
-    &content.hex()[..if is_long(content) { 64 } else { 40 }]
+/// Returns the SHA-256 of a file in LFS, or else git's name for it.
+fn etag(content: &Content) -> String {
+    if is_in_lfs(content) {
+        return content.hex().to_owned();
+    }
+    let mut hasher = Context::new(&SHA1_FOR_LEGACY_USE_ONLY);
+    hasher.update(format!("blob {}\0", content.bytes.len()).as_bytes());
+    hasher.update(&content.bytes);
+    let hash = hasher.finish();
+    hash.as_ref().iter().map(|it| format!("{it:02x}")).collect()
 }

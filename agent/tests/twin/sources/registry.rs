@@ -80,6 +80,8 @@ pub(super) fn quota(desk: &Desk<'_>, site: Site) -> HeaderMap {
             Some(_) => "0;w=21600",
             None => "76;w=21600",
         };
+        let client = HeaderValue::from_static("192.0.2.1");
+        headers.insert("docker-ratelimit-source", client);
         headers.insert("ratelimit-limit", HeaderValue::from_static("100;w=21600"));
         headers.insert("ratelimit-remaining", HeaderValue::from_static(remaining));
     }

@@ -7,7 +7,6 @@ use std::time::Duration;
 use rand::RngExt as _;
 
 use super::drills::{other_than, step};
-use super::releases::LARGE_BYTES;
 use super::{Author, Episode};
 use crate::content::{Content, USUAL_BYTES};
 use crate::layout::Site::{self, Registry, Second, Stranger};
@@ -156,8 +155,7 @@ impl Author<'_> {
         let mut episode = self.stage(&sites[..1]);
         episode.projects[1].site = sites[1];
         let mut steps = self.opening(&episode);
-        let length = self.pick(&[USUAL_BYTES, LARGE_BYTES]);
-        let base = self.data(length);
+        let base = self.data(USUAL_BYTES);
         let release = self.release_of(vec![base.clone()], None);
         steps.push(self.record_push(episode.projects[0], TAGS[0], Arc::new(release)));
         let [first, second] = episode.projects.map(|project| {

@@ -3,13 +3,16 @@
 //! Episodes seldom keep to one client for five steps in a row. A drill fixes the order of its
 //! steps, and leaves the site, the client, the user and the kind of each change to chance.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use rand::RngExt as _;
 use rand::seq::{IndexedRandom as _, IteratorRandom as _};
 
+use super::releases::LARGE_BYTES;
 use super::{Author, Episode, Feature};
 use crate::clock::DAY_S;
+use crate::content::Release;
 use crate::direct;
 use crate::layout::Site::{self, Bucket, Cache, Files, Fronted, Hub, Index, Registry, Second};
 use crate::script::{Moment, Program, Ranges, Step, TwinConversation, Twists, Way, Wish};
@@ -51,12 +54,18 @@ enum Drill {
     OwnLimit,
     /// The source fails and recovers, and the name moves at once.
     Recovery,
+    /// The name moves, and only the agents cannot reach the registry.
+    CutOff,
+    /// A node is away while the user loses access. It returns, and then the source fails.
+    Absence,
+    /// A file is replaced by one with the same length and `ETag`.
+    Rebuild,
 }
 
 const REGISTRIES: &[Site] = &[Registry, Second, Fronted, Cache];
 
 /// Each plot with its weight, and its sites.
-const DRILLS: [(Drill, u32, &[Site]); 14] = [
+const DRILLS: [(Drill, u32, &[Site]); 17] = [
     (
         Drill::Move,
         6,
@@ -83,6 +92,9 @@ const DRILLS: [(Drill, u32, &[Site]); 14] = [
     (Drill::Weeks, 10, &[Registry, Registry, Second, Second, Hub]),
     (Drill::Recovery, 6, &[Registry, Second, Fronted, Hub]),
     (Drill::OwnLimit, 2, &[Registry, Second, Hub]),
+    (Drill::CutOff, 2, &[Registry, Second]),
+    (Drill::Absence, 3, &[Registry, Second, Hub]),
+    (Drill::Rebuild, 6, &[Files]),
 ];
 
 const HICCUPS_PER_DRILL: usize = 4;
@@ -124,6 +136,9 @@ impl Author<'_> {
             Drill::Weeks => self.weeks_later(&episode, talk),
             Drill::Recovery => self.recovered(&episode, talk),
             Drill::OwnLimit => self.beside_limited_stranger(talk),
+            Drill::CutOff => self.cut_off(&episode, talk),
+            Drill::Absence => self.revoked_in_absence(&episode, talk),
+            Drill::Rebuild => self.rebuilt(&episode, talk),
         });
         steps.extend(self.closing());
         steps
@@ -258,6 +273,78 @@ impl Author<'_> {
         steps.push(step(&refused));
         steps.extend(self.in_outage(episode, talk, 65));
         steps
+    }
+
+    fn revoked_in_absence(&mut self, episode: &Episode, mut talk: TwinConversation) -> Vec<Step> {
+        let project = talk.project;
+        talk.user = project.owner();
+        let away = talk.node;
+        let witness = (away + self.rng.random_range(1..NODES)) % NODES;
+        let refused = TwinConversation {
+            node: witness,
+            ..talk.clone()
+        };
+        let mut steps = vec![
+            Step::Change(Change::MakePrivate(project)),
+            Step::Start(away),
+            Step::Start(witness),
+            step(&talk),
+            Step::Stop(away),
+            Step::Change(Change::Revoke(project, talk.user)),
+            step(&refused),
+            Step::Start(away),
+            Step::Wait(Duration::from_secs(11)),
+        ];
+        steps.extend(self.pick_if(50, Step::Stop(witness)));
+        steps.extend(self.in_outage(episode, &talk, 11));
+        steps
+    }
+
+    fn cut_off(&mut self, episode: &Episode, mut talk: TwinConversation) -> Vec<Step> {
+        talk.program = Program::Containerd;
+        talk.way = Way::Mirror;
+        talk.user = talk.project.owner();
+        // An agent takes a hang for an outage, since containerd 1 never leaves a host that hangs.
+        let trouble = self.pick(&[
+            Trouble::Disconnect,
+            Trouble::Disconnect,
+            Trouble::Gateway(403),
+        ]);
+        vec![
+            step(&talk),
+            self.push(episode, talk.project, TAGS[0]),
+            self.begin(TroubleScope::Agents(talk.project.site), trouble),
+            step(&talk),
+            step(&talk),
+        ]
+    }
+
+    fn rebuilt(&mut self, episode: &Episode, mut talk: TwinConversation) -> Vec<Step> {
+        let project = talk.project;
+        let latest = self.latest(project).unwrap();
+        // No later push returns to these, since even a direct client could then join two files.
+        let [build, rebuild] = [(); 2].map(|()| {
+            let release = Release {
+                files: vec![self.data(LARGE_BYTES)],
+                absent: None,
+                config: latest.config.clone(),
+                manifest: latest.manifest.clone(),
+                index: None,
+                claimed_size: None,
+            };
+            Step::Change(Change::Push(project, TAGS[0], Arc::new(release)))
+        });
+        let [first, second] = [(); 2].map(|()| {
+            // The swarm serves no range of a file that is shorter than 1 MiB.
+            let eighths = self.pick(&[None, None, Some(0), Some(1), Some(2)]);
+            talk.twists.range = eighths.map(|first| {
+                let range = LARGE_BYTES * first / 8..LARGE_BYTES * (first + 6) / 8;
+                Ranges::Listed(vec![range])
+            });
+            talk.node = self.node(episode);
+            step(&talk)
+        });
+        vec![build, first, rebuild, second]
     }
 
     fn restarted(&mut self, episode: &Episode, mut talk: TwinConversation) -> Vec<Step> {

@@ -13,7 +13,7 @@ use crate::world::{Change, ProjectId, TAGS, Tag};
 
 const SMALL_BYTES: usize = 2_000;
 
-/// Longer than the layers that a repository proves by a whole download.
+/// About ten of these fill a small cache.
 pub(super) const LARGE_BYTES: usize = 1_500_000;
 
 impl Author<'_> {
@@ -51,16 +51,6 @@ impl Author<'_> {
         Step::Change(Change::Push(project, tag, release))
     }
 
-    /// Returns the file of `project` that has already made the false claim of `impostor`. A range
-    /// of two files with one digest in one repository cannot be told apart by any cache of digests.
-    fn same_claim(&self, project: ProjectId, impostor: &Content) -> Option<Content> {
-        let releases = self.pushed.get(&project)?;
-        let mut files = releases.iter().flat_map(|release| &release.files);
-        files
-            .find(|file| file.poses_as == impostor.poses_as)
-            .cloned()
-    }
-
     fn release(&mut self, episode: &Episode, project: ProjectId) -> Release {
         let is_registry = project.site.kind() == SiteKind::Registry;
         // A slow source would take minutes for so many parts.
@@ -85,8 +75,7 @@ impl Author<'_> {
                 // of a blob. Other sites believe any digest.
                 match project.site {
                     Site::Stranger | Site::Hub | Site::Index => {
-                        let impostor = theirs.impostor(self.id());
-                        files[0] = self.same_claim(project, &impostor).unwrap_or(impostor);
+                        files[0] = theirs.impostor(self.id())
                     }
                     _ if !is_registry => {}
                     _ if self.chance(25) => claimed_size = Some(SMALL_CACHE_BYTES - USUAL_BYTES),
