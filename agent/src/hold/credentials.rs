@@ -20,8 +20,7 @@ const FILE_BYTES_MAX: u64 = 1 << 20;
 /// The Helm chart sets an entry's `login_file` to the path ENTRY/SECRET/KEY below this directory.
 /// ENTRY is the entry's name, SECRET is the name of a Kubernetes Secret, and KEY is a key in that
 /// Secret. If the file is missing, the agent reads the Secret from the API server, so that a new
-/// entry needs no new mount, and hence no new pod. The chart mounts the Secret at that path only
-/// for darter's releases up to 0.4.0, which cannot read it from the API server.
+/// entry needs no new mount, and hence no new pod.
 const CHART_CREDENTIALS_DIR: &str = "/etc/darter/logins/";
 
 /// The key under which a pull Secret has its data. It is the chart's default KEY for an entry that

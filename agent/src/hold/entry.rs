@@ -231,8 +231,7 @@ impl HeldEntry {
         if self.entry.wants_held_folder {
             upkeep::sweep_old_revisions(&self.context).await;
         }
-        let met_rate_limit = stale_responses.has_rate_limit.load(Ordering::Relaxed)
-            || outcome.as_ref().is_err_and(|error| error.pause().is_some());
+        let met_rate_limit = outcome.as_ref().is_err_and(|error| error.pause().is_some());
         // Whether a rate limit has kept this attempt from learning the commit of a model's branch.
         let is_check_rate_limited =
             met_rate_limit && !has_new_upstream_revision && self.follows_branch();

@@ -73,7 +73,7 @@ pub(crate) struct PreheatClient {
     /// registry has asked for a token.
     agent_signs_in: AtomicBool,
     /// Whether this client has got stale responses, which the agent builds from stored content
-    /// while the upstream is down or rate-limited.
+    /// while the upstream is down.
     pub(crate) stale_responses: Arc<StaleResponseFlags>,
     /// The room in the cache for all of this client's downloads together, or `u64::MAX` for no
     /// limit. A download of known length that would exceed this is refused before its body is read.
@@ -437,16 +437,9 @@ impl PreheatClient {
     }
 
     fn record_if_stale(&self, response: &Response<ResponseBody>) {
-        let Some(reason) = response.headers().get(STALE_RESPONSE_HEADER) else {
-            return;
-        };
-        let flags = &self.stale_responses;
-        flags.has_any.store(true, Ordering::Relaxed);
-        // The header begins with the verdict: `down`, or `limiting` for a rate limit.
-        let is_rate_limit = reason.as_bytes().starts_with(b"limiting");
-        flags
-            .has_rate_limit
-            .fetch_or(is_rate_limit, Ordering::Relaxed);
+        if response.headers().contains_key(STALE_RESPONSE_HEADER) {
+            self.stale_responses.has_any.store(true, Ordering::Relaxed);
+        }
     }
 
     /// Returns whether this client's requests carry credentials.
@@ -459,8 +452,6 @@ impl PreheatClient {
 #[derive(Default)]
 pub(crate) struct StaleResponseFlags {
     pub(crate) has_any: AtomicBool,
-    /// Whether the reason for any of them was a rate limit.
-    pub(crate) has_rate_limit: AtomicBool,
 }
 
 /// Reads a response of the hub's API.

@@ -440,9 +440,6 @@ async fn a_failed_connection_names_its_cause() {
     let document: serde_json::Value = serde_json::from_slice(&text(stopped.address).await).unwrap();
     let cause = format!("{}: connection refused", stopped.address);
     assert_eq!(document["errors"][0]["message"], cause);
-    let refusal = format!(
-        "{} is blocked by darter, so it did not answer\n",
-        unnamed.address
-    );
+    let refusal = format!("{} is blocked by darter\n", unnamed.address);
     assert_eq!(text(unnamed.address).await, refusal);
 }

@@ -51,6 +51,22 @@ async fn a_file_with_another_start_or_end_is_a_new_version_despite_its_validator
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_file_is_not_cached_within_the_second_of_its_date() {
+    let stage = start().await;
+    let written_at = tokio::time::Instant::now() + std::time::Duration::from_millis(900);
+    let date = "Sun, 06 Nov 1994 08:49:37 GMT";
+    let source = stage.origin(move |seen| {
+        let mut file = vec![1; LENGTH];
+        file[LENGTH / 2] = u8::from(tokio::time::Instant::now() >= written_at);
+        serve(seen, &file, &[TAG, ("date", date), ("last-modified", date)])
+    });
+    let source = source.await;
+    for at in [0, 1] {
+        assert!(get(&stage, at, &source, "/file").await == [1; LENGTH]);
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_public_file_of_one_login_reaches_no_other() {
     let stage = start().await;
     let export = |login: &str| {

@@ -284,9 +284,14 @@ impl<'a> TreeReader<'a> {
                     Some(name) => format!(", did you mean {name}?"),
                     None => format!("; there are {}", known.join(", ")),
                 };
+                // Without a space after the colon, YAML takes the value for a part of the key.
+                let key = match entry.key.split_once(':') {
+                    Some((key, _value)) => format!("{key}:..."),
+                    None => entry.key.clone(),
+                };
                 self.report_problem_at(
                     &entry.location,
-                    join_key_path(path, &entry.key),
+                    join_key_path(path, &key),
                     format!("no such key{hint}"),
                 );
             }

@@ -163,8 +163,11 @@ pub(crate) struct RequiredLink {
 pub(crate) enum Symptom {
     #[default]
     Silence,
-    ServerError,
-    /// Any other failure, which may lie between the agent and the upstream.
+    /// The server has sent an error, or an expired certificate.
+    ServerFault,
+    /// Nothing has answered the attempt to connect.
+    NoRoute,
+    /// Any other failure, which may lie between the agent and the server.
     Other,
 }
 

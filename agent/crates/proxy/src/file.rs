@@ -18,6 +18,7 @@ pub(crate) mod ends;
 pub(crate) mod name;
 
 use std::ops::ControlFlow::{self, Break, Continue};
+use std::time::Duration;
 
 use darter_common::headers::list_elements;
 use darter_common::metrics::MissReason;
@@ -27,11 +28,12 @@ use darter_upstream::{FileVersion, UpstreamRequest};
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use http::header::{
-    ACCEPT_ENCODING, AUTHORIZATION, CONTENT_LOCATION, CONTENT_TYPE, ETAG, HeaderMap, HeaderValue,
-    IF_MATCH, IF_MODIFIED_SINCE, IF_NONE_MATCH, IF_UNMODIFIED_SINCE, VARY,
+    ACCEPT_ENCODING, AUTHORIZATION, CONTENT_LOCATION, CONTENT_TYPE, DATE, ETAG, HeaderMap,
+    HeaderValue, IF_MATCH, IF_MODIFIED_SINCE, IF_NONE_MATCH, IF_UNMODIFIED_SINCE, LAST_MODIFIED,
+    VARY,
 };
 use http::{HeaderName, StatusCode};
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 
 use self::ends::Comparison;
 use crate::adapter::{Adapter, Content, ContentKind, Description, Grant, Services, VersionGuard};
@@ -120,6 +122,14 @@ impl Adapter for FileAdapter<'_> {
                 AccessResult::MustForward => return bypass(MissReason::Unsuited).await,
                 AccessResult::Unavailable(error) => return Err(error.into()),
             };
+            // A file that is still being written keeps its date, and nginx its `ETag`, until the
+            // second ends. A later change makes the download fail its validator.
+            if headers
+                .get(LAST_MODIFIED)
+                .is_some_and(|modified| headers.get(DATE) == Some(modified))
+            {
+                sleep(Duration::from_secs(1)).await;
+            }
             // The check has added two headers. An internal one lists the *destinations*, the URLs
             // to which the file's redirects have led. `Content-Location` has the path of the
             // redirect's target, if the target is on the same server and has no query.

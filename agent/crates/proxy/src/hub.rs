@@ -142,7 +142,9 @@ impl Adapter for HubRequest<'_> {
                 .get(client_request.url(), &client_request.upstream_request);
             // The inner `Err` of `head_file` is a response of the hub that describes no file.
             let mut file = match cached {
-                Some(file) if client_request.is_get() && !client_request.needs_revalidation() => file,
+                Some(file) if client_request.is_get() && !client_request.needs_revalidation() => {
+                    file
+                }
                 _ => match self.head_file().await? {
                     Ok(file) => file,
                     Err(upstream_response) => {

@@ -534,10 +534,7 @@ fn error_summary(host: &str, error: &UpstreamError) -> String {
             "does not accept the agent's login for this repository"
         }
         (UpstreamError::ServerErrorStatus(_), _) => "is unavailable",
-        // `darter get` 0.2.0 recognises the agent's own errors by the ending "did not answer".
-        (UpstreamError::Dial(_), ErrorClass::UnusableByAgent) => {
-            "is blocked by darter, so it did not answer"
-        }
+        (UpstreamError::Dial(_), ErrorClass::UnusableByAgent) => "is blocked by darter",
         (_, ErrorClass::Limited(_) | ErrorClass::Overloaded(_)) => "asked to retry later",
         _ => "did not answer",
     };

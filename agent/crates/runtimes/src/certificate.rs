@@ -84,7 +84,9 @@ impl AgentCertificate {
         let in_cache = agents_user.map(|_| self.cache_dir.join(NODE_CERTIFICATE_FILE));
         let pem = self.certificate.secret_pem();
         for path in in_cache.iter().chain(&self.beside_config) {
-            if read(path).is_none_or(|saved| saved.secret_pem() != pem) {
+            let owner = path.symlink_metadata().ok().map(|meta| meta.uid());
+            let has_other_owner = agents_user.is_some() && owner != agents_user;
+            if has_other_owner || read(path).is_none_or(|saved| saved.secret_pem() != pem) {
                 write(path, pem, agents_user)
                     .with_context(|| format!("cannot write {}", path.display()))?;
             }

@@ -19,11 +19,14 @@ pub fn without_secrets(mut error: clap::Error) -> clap::Error {
     if let Some(ContextValue::String(text)) = error.get(quoted_argument)
         && !text.is_empty()
     {
-        let shown = if takes_secrets && quoted_argument == ContextKind::InvalidValue {
-            REDACTED.to_owned()
-        } else {
-            redact_if_url(text)
-        };
+        // A header without its `-H` has a space.
+        let may_be_header = quoted_argument == ContextKind::InvalidArg && text.contains(' ');
+        let shown =
+            if may_be_header || takes_secrets && quoted_argument == ContextKind::InvalidValue {
+                REDACTED.to_owned()
+            } else {
+                redact_if_url(text)
+            };
         error.insert(quoted_argument, ContextValue::String(shown));
     }
     error
@@ -44,6 +47,7 @@ mod tests {
             &[url, "-H", "Authorization Bearer s3cret"][..],
             &[url, "--header-env", "Authorization: Bearer s3cret"],
             &["http://alice:s3cret@files.example:99999/f"],
+            &[url, "Authorization: Bearer s3cret"],
             &["htp://files.example/f?token=s3cret"],
             &[url, "http://alice:s3cret@files.example/g"],
         ] {

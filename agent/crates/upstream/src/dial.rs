@@ -173,6 +173,20 @@ impl DialError {
         matches!(self, Self::AddressForbidden { .. })
     }
 
+    /// Returns whether the server has shown a certificate that has expired.
+    #[must_use]
+    pub fn is_certificate_expired(&self) -> bool {
+        let Self::Tls { source, .. } = self else {
+            return false;
+        };
+        matches!(
+            source.get_ref().and_then(|error| error.downcast_ref()),
+            Some(rustls::Error::InvalidCertificate(
+                rustls::CertificateError::ExpiredContext { .. }
+            ))
+        )
+    }
+
     /// Returns the cause in words for a client, which name none of the agent's settings. Where
     /// possible, they resemble what docker and containerd print for the same error.
     #[must_use]

@@ -105,8 +105,18 @@ pub(super) struct CertificateFiles {
 
 impl CertificateFiles {
     pub(super) fn new(paths: Vec<PathBuf>) -> Self {
+        let identity = read_first(&paths);
+        if identity.is_none()
+            && let Some(path) = paths.iter().find(|path| path.exists())
+        {
+            tracing::warn!(
+                path = %path.display(),
+                "cannot read the node's certificate, so runtimes bypass this agent; run `darter \
+                 node configure` again"
+            );
+        }
         Self {
-            latest: Mutex::new(read_first(&paths)),
+            latest: Mutex::new(identity),
             paths,
         }
     }

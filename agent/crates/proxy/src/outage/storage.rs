@@ -51,11 +51,18 @@ impl StorageCheck {
         forwarder: &Forwarder,
         may_be_outdated: bool,
     ) -> Option<Cause> {
-        let hang = if may_be_outdated { LONG_HANG } else { SHORT_HANG };
+        let hang = if may_be_outdated {
+            LONG_HANG
+        } else {
+            SHORT_HANG
+        };
         let follows_redirects = true;
         let head = forwarder.send_without_body(&Method::HEAD, &self.content, follows_redirects);
         // A rate limiter may let requests hang too.
-        let cause = timeout(hang, head).await.is_err().then_some(Cause::LocalOutage)?;
+        let cause = timeout(hang, head)
+            .await
+            .is_err()
+            .then_some(Cause::LocalOutage)?;
         self.can_sign_in(forwarder).await.then_some(cause)
     }
 

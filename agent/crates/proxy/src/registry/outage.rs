@@ -130,7 +130,7 @@ fn reason_for_withholding(request: &RegistryRequest<'_>) -> Option<&'static str>
         }
         WhenRegistryDown::Seen => {
             "the registry has failed. The cluster knows the image, but when_registry_down is seen, \
-             and this login has not pulled it within login_ttl, or was refused since. If each \
+             and this login has not pulled it, was refused since, or is past login_ttl. If each \
              node gets a password of its own from its cloud, this node needs a \
              credential_provider whose matchImages covers the registry. `darter images` says who \
              would get each image"

@@ -25,6 +25,9 @@ use tokio::task::JoinHandle;
 use super::check::{ChecksumMismatch, ChecksumVerifier, ExpectedChecksum};
 use part::{PartialFile, ResumePoint};
 
+/// How much of a partial file is compared with the upstream's before it is resumed.
+const COMPARED_BYTES: u64 = 16 << 10;
+
 /// The limit on the chunks that are queued for the disk. Each has about 64 KiB. A full queue blocks
 /// the sender.
 const QUEUED_CHUNKS_MAX: usize = 16;
@@ -131,6 +134,8 @@ pub(super) struct FileSink {
     writer: JoinHandle<Result<(), OutputError>>,
     /// How far the download has come. Bytes that are still queued count as written.
     resume_point: ResumePoint,
+    /// The beginning of an earlier invocation's partial file, until it has been compared.
+    pub(super) first_bytes: Vec<u8>,
 }
 
 impl FileSink {
@@ -142,7 +147,13 @@ impl FileSink {
         resume_key: &str,
         expected: &[ExpectedChecksum],
     ) -> Result<Self, OutputError> {
-        let (partial, resume_point) = PartialFile::open(target, resume_key)?;
+        let (mut partial, resume_point) = PartialFile::open(target, resume_key)?;
+        let mut first_bytes = Vec::new();
+        // A checksum finds any change.
+        if expected.is_empty() {
+            let length = resume_point.written_bytes.min(COMPARED_BYTES);
+            partial.read_prefix(length, |bytes| first_bytes.extend_from_slice(bytes))?;
+        }
         let (commands, receiver) = mpsc::channel(QUEUED_CHUNKS_MAX);
         let verifier = ChecksumVerifier::new(expected.iter().copied());
         let writer = tokio::task::spawn_blocking(move || run_writer(partial, verifier, receiver));
@@ -150,6 +161,7 @@ impl FileSink {
             commands,
             writer,
             resume_point,
+            first_bytes,
         })
     }
 
@@ -192,6 +204,7 @@ impl FileSink {
             total_length,
             version: version.clone(),
         };
+        self.first_bytes.clear();
         self.send(WriteCommand::Begin(version, total_length)).await
     }
 

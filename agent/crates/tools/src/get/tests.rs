@@ -232,12 +232,19 @@ async fn the_next_call_resumes_and_never_mixes_versions() {
     let tagged = half(&[("etag", "\"1\"")]);
     assert_eq!(
         interrupted(tagged.clone(), old.clone(), "\"1\"", &path).await,
-        [None, Some(500_000)]
+        [None, Some(0), Some(500_000)]
+    );
+    std::fs::remove_file(&path).unwrap();
+    // A rebuild has kept the length and the validator.
+    let rebuilt = old.iter().map(|byte| !byte).collect();
+    assert_eq!(
+        interrupted(tagged.clone(), rebuilt, "\"1\"", &path).await,
+        [None, Some(0), None]
     );
     std::fs::remove_file(&path).unwrap();
     assert_eq!(
         interrupted(tagged, new.clone(), "\"2\"", &path).await,
-        [None, Some(500_000)]
+        [None, Some(0), Some(500_000)]
     );
     std::fs::remove_file(&path).unwrap();
     // There is no validator, or only a weak one.

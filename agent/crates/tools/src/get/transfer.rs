@@ -7,7 +7,7 @@ use darter_upstream::ErrorClass;
 use darter_upstream::{FileVersion, content_length, content_range};
 use http::header::{AUTHORIZATION, HeaderMap, HeaderValue, IF_RANGE, RANGE};
 use http::{Response, StatusCode, Uri};
-use http_body_util::BodyExt as _;
+use http_body_util::{BodyExt as _, Limited};
 use hyper::body::Incoming;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -284,12 +284,45 @@ impl Transfer<'_> {
         }
     }
 
+    /// Gives up an earlier invocation's partial file if the upstream's now begins differently. A
+    /// validator does not show every change: nginx makes it from the length and the date.
+    async fn compare_beginning(
+        &self,
+        route: FetchRoute<'_>,
+        sink: &mut FileSink,
+    ) -> Result<(), AttemptError> {
+        let length = sink.first_bytes.len();
+        if length == 0 || sink.resume_offset_and_version().is_none() {
+            return Ok(());
+        }
+        let mut headers = self.headers.clone();
+        let range = HeaderValue::try_from(format!("bytes=0-{}", length - 1));
+        headers.extend(range.ok().map(|range| (RANGE, range)));
+        let response = route.request(self.url, headers, self.options).await?;
+        // The request for the rest meets any error again, and reports it.
+        if response.status() != StatusCode::PARTIAL_CONTENT {
+            return Ok(());
+        }
+        let body = Limited::new(response.into_body(), length).collect();
+        let body = timeout(route.stall_timeout(self.options), body).await;
+        let expected = std::mem::take(&mut sink.first_bytes);
+        if body
+            .ok()
+            .and_then(Result::ok)
+            .is_none_or(|body| body.to_bytes() != expected)
+        {
+            sink.mark_not_resumable();
+        }
+        Ok(())
+    }
+
     /// Requests the missing bytes and prepares `sink` for the response's body.
     async fn request_remainder(
         &mut self,
         route: FetchRoute<'_>,
         sink: &mut FileSink,
     ) -> Result<Response<Incoming>, AttemptError> {
+        self.compare_beginning(route, sink).await?;
         let resume_from = sink
             .resume_offset_and_version()
             .map(|(position, version)| (position, version.clone()));

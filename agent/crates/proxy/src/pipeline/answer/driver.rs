@@ -6,6 +6,7 @@
 //! refusal) ends the request at once. All other decisions are the state machine's.
 
 use std::collections::VecDeque;
+use std::io::ErrorKind;
 use std::sync::Arc;
 
 use darter_common::clock;
@@ -13,6 +14,7 @@ use darter_common::lock::lock;
 use darter_common::registry::Resource;
 use darter_swarm::retry::ErrorClass;
 use darter_upstream::UpstreamError;
+use darter_upstream::dial::DialError;
 use futures_util::future::{BoxFuture, OptionFuture};
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt as _, StreamExt as _};
@@ -196,13 +198,21 @@ impl FailoverDriver<'_> {
 }
 
 fn symptom_of(failure: &Failure) -> Symptom {
-    match failure {
-        Failure::ErrorResponse { status, .. } if status.is_server_error() => Symptom::ServerError,
-        Failure::NoUsableResponse(error) => match **error {
-            UpstreamError::ServerErrorStatus(_) => Symptom::ServerError,
-            UpstreamError::Stalled => Symptom::Silence,
-            _ => Symptom::Other,
-        },
+    let Failure::NoUsableResponse(error) = failure else {
+        return Symptom::ServerFault;
+    };
+    match &**error {
+        UpstreamError::Stalled | UpstreamError::TimedOut { .. } => Symptom::Silence,
+        UpstreamError::ServerErrorStatus(_) | UpstreamError::Busy { .. } => Symptom::ServerFault,
+        UpstreamError::Dial(error) if error.is_certificate_expired() => Symptom::ServerFault,
+        UpstreamError::Dial(DialError::Connect { source, .. })
+            if source.kind() == ErrorKind::ConnectionRefused =>
+        {
+            Symptom::Other
+        }
+        UpstreamError::Dial(DialError::Connect { .. } | DialError::Resolve { .. }) => {
+            Symptom::NoRoute
+        }
         _ => Symptom::Other,
     }
 }

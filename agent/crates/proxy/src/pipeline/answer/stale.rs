@@ -8,7 +8,7 @@ use darter_common::lock::lock;
 use darter_common::quirks::Quirk;
 use darter_config::WhenRegistryDown;
 use darter_exchange::reports::{HOT_RESTART_MAX, MemberQueries};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::authorize::StaleTerms;
 use crate::client_request::{ClientRequest, Symptom};
@@ -20,6 +20,9 @@ use crate::respond;
 
 /// The delay between two tries to serve a stale response while a member is in a hot restart.
 const HOT_RESTART_RETRY_DELAY: Duration = Duration::from_secs(1);
+
+/// Allows one lost SYN.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A candidate, paired with the client's request as it is sent on the candidate's route.
 pub(super) type CandidateRequest = (Candidate, Arc<ClientRequest>);
@@ -114,20 +117,36 @@ impl StaleResponder<'_> {
     /// Returns whether containerd must try the registry itself before it gets a stale response.
     ///
     /// A `hosts.toml` without TLS is written by hand, and may have no last resort. Its client is
-    /// served at once if it is bound to fail too: the registry hangs or sends server errors, or the
+    /// served at once if it is bound to fail too: the registry hangs or sends errors, or the
     /// node has lost its network.
     async fn awaits_last_resort(&self, request: &ClientRequest) -> bool {
         if !request.asks_again_as_last_resort() {
             return false;
         }
-        let symptom = *lock(&request.notes.symptom);
-        match (symptom, self.member_queries.get()) {
-            (Symptom::Silence, _) if request.quirks.has(Quirk::WaitsForEver) => false,
-            _ if request.is_over_tls => true,
-            (Symptom::Silence | Symptom::ServerError, _) => false,
-            (Symptom::Other, Some(member_queries)) => !member_queries.is_cut_off().await,
-            (Symptom::Other, None) => true,
+        let mut symptom = *lock(&request.notes.symptom);
+        let never_asks_again =
+            symptom == Symptom::Silence && request.quirks.has(Quirk::WaitsForEver);
+        if request.is_over_tls && !never_asks_again {
+            return true;
         }
+        if symptom == Symptom::Silence && !self.can_connect(request).await {
+            symptom = Symptom::NoRoute;
+        }
+        match (symptom, self.member_queries.get()) {
+            (Symptom::Silence | Symptom::ServerFault, _) => false,
+            (Symptom::NoRoute, Some(queries)) if !request.is_over_tls => {
+                !queries.is_cut_off().await
+            }
+            (Symptom::NoRoute | Symptom::Other, _) => true,
+        }
+    }
+
+    /// Tells a server that hangs from an attempt that is still connecting.
+    async fn can_connect(&self, request: &ClientRequest) -> bool {
+        let server = &request.contacted_server;
+        let upstream = &self.adapters.services.upstream;
+        let connection = upstream.dial_for_tunnel(server.host(), server.port());
+        matches!(timeout(CONNECT_TIMEOUT, connection).await, Ok(Ok(_)))
     }
 
     /// Returns the kind of outage if an upstream that responds to probes has lost its storage.
