@@ -256,7 +256,7 @@ async fn tunnels_are_opaque_unless_hijacked() {
         "the agent's certificate"
     );
 
-    // If a client does not trust the agent, the log names the missing certificate file.
+    // If a client does not trust the agent, the log names the cure.
     let host = stage.registry.address();
     let tls = stage.authority.client_config().unwrap();
     let stranger = darter_tools::client::RegistryClient::direct(host, Some(tls)).with_proxy(proxy);
@@ -266,11 +266,10 @@ async fn tunnels_are_opaque_unless_hijacked() {
             .await
             .is_err()
     );
-    let told = format!("/etc/docker/certs.d/{host}/ca.crt");
     let line = async || {
         log(stage.agent(0))
             .lines()
-            .any(|it| it.contains("does not trust this") && it.contains(&told))
+            .any(|it| it.contains("does not trust this") && it.contains("node configure"))
     };
     crate::wait::until("it is told whom clients have to trust", line).await;
 }

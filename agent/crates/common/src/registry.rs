@@ -9,7 +9,6 @@ use darter_tracker::{Digest, TaskId};
 use http::Uri;
 
 use crate::dot_segments::has_dot_segments;
-use crate::url::shown_path;
 
 /// `/v2` without a final slash. By itself it parses as `Resource::Other`, and only `/v2/` parses as
 /// `Resource::Root`.
@@ -120,17 +119,6 @@ impl RegistryPath {
             self.name.clone()
         } else {
             format!("{}{API_FOLDER}{}", self.prefix, self.name)
-        }
-    }
-
-    /// Returns the repository's name with its `host`, for display, such as `example.org/app`. A
-    /// prefix may hold a token, and is shortened as in [`shown_path`]. The prefix `/api` gives
-    /// `example.org//api/v2/app`.
-    #[must_use]
-    pub fn display_repository(&self, host: &str) -> String {
-        match shown_path(&self.prefix).as_str() {
-            "" => format!("{host}/{}", self.name),
-            prefix => format!("{host}/{prefix}{API_FOLDER}{}", self.name),
         }
     }
 

@@ -163,6 +163,19 @@ pub fn shown_path(path: &str) -> String {
     format!("/{ELLIPSIS}{hash}{name}{final_slashes}")
 }
 
+impl RegistryPath {
+    /// Returns the repository's name with its `host`, for display, such as `example.org/app`. A
+    /// prefix may hold a token, and is shortened as in [`shown_path`]. The prefix `/api` gives
+    /// `example.org//api/v2/app`.
+    #[must_use]
+    pub fn display_repository(&self, host: &str) -> String {
+        match shown_path(&self.prefix).as_str() {
+            "" => format!("{host}/{}", self.name),
+            prefix => format!("{host}/{prefix}{API_ROOT_PATH}/{}", self.name),
+        }
+    }
+}
+
 fn parse_host(text: &str) -> Option<HostPort> {
     // A URL may name an absolute host, or have an empty port.
     let text = text.replacen(".:", ":", 1);

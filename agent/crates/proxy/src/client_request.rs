@@ -163,7 +163,7 @@ pub(crate) struct RequiredLink {
 pub(crate) enum Symptom {
     #[default]
     Silence,
-    /// The server has sent an error, or an expired certificate.
+    /// The server has sent a 5xx, or an expired certificate.
     ServerFault,
     /// Nothing has answered the attempt to connect.
     NoRoute,

@@ -13,6 +13,7 @@
 //!
 //! - `paths` and `resource` parse URLs.
 //! - `head` asks the hub to describe a file, `metadata` has the result, and `grants` caches it.
+//! - `requests` derives the agent's requests from the client's.
 //! - `git_hash` verifies a file that has no SHA-256.
 //! - `redirect` follows redirects within the hub, and `listing` rewrites the API's responses.
 //! - `outage` records the hub's responses as facts, and `refs` reads the commits that they name.
@@ -34,6 +35,7 @@ pub(crate) mod paths;
 mod prepare;
 mod redirect;
 mod refs;
+mod requests;
 mod resource;
 pub(crate) mod saved;
 mod stale;
@@ -54,7 +56,7 @@ use darter_tracker::{Digest, TaskId};
 use darter_upstream::{UpstreamRequest, UpstreamRequestBody, content_range};
 use futures_util::TryStreamExt as _;
 use futures_util::future::BoxFuture;
-use http::header::{ACCEPT, ACCEPT_ENCODING, CONTENT_TYPE, RANGE};
+use http::header::{CONTENT_TYPE, RANGE};
 use http::{HeaderMap, HeaderValue, Method, Response, StatusCode, Uri};
 use tokio::time::timeout;
 
@@ -63,11 +65,12 @@ pub(crate) use self::grants::HubGrants;
 use self::metadata::{ERROR_CODE_HEADER, HubFile};
 use self::outage::HubFacts;
 use self::prepare::OutagePreparation;
+use self::requests::{uncompressed_file_request, whole_unconditional_request};
 pub(crate) use self::resource::HubResource;
 use self::stale::{FileBodyLocation, StaleContent, StaleHubResponse, StaleSearch};
 use crate::adapter::{Adapter, Content, ContentKind, Description, Grant, Services, VersionGuard};
 use crate::authorize::StaleTerms;
-use crate::client_request::{CONDITIONAL_HEADERS, ClientRequest, FileHints};
+use crate::client_request::{ClientRequest, FileHints};
 use crate::endpoint::Endpoint;
 use crate::file::name;
 use crate::forward::UpstreamResponse;
@@ -728,28 +731,6 @@ impl<'a> HubRequest<'a> {
             .update(file_url::repository(url.path()).as_bytes());
         per_upstream_task(digest, &scope)
     }
-}
-
-/// Returns a request with the headers and credentials of the client's `original` request. It asks
-/// for the plain bytes of the file at `url`, and not for compressed bytes or the file's metadata.
-fn uncompressed_file_request(original: &UpstreamRequest, url: Uri) -> UpstreamRequest {
-    let mut headers = original.headers.clone();
-    headers.insert(ACCEPT, HeaderValue::from_static("*/*"));
-    headers.insert(ACCEPT_ENCODING, HeaderValue::from_static("identity"));
-    UpstreamRequest {
-        auth: original.auth.clone(),
-        ..UpstreamRequest::new(url, headers)
-    }
-}
-
-/// Like `uncompressed_file_request`, but without the client's range and conditions. The agent uses
-/// it for requests of its own with the client's credentials.
-fn whole_unconditional_request(original: &UpstreamRequest, url: Uri) -> UpstreamRequest {
-    let mut request = uncompressed_file_request(original, url);
-    for name in CONDITIONAL_HEADERS.into_iter().chain([RANGE]) {
-        request.headers.remove(name);
-    }
-    request
 }
 
 /// Returns whether a response has a JSON body.

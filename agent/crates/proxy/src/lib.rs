@@ -91,7 +91,7 @@ mod tests;
 pub use body::ResponseBody;
 pub use hub::saved::HubDocuments;
 pub use identify::node_credentials::{PasswordSealer, SEALED_PASSWORD_PREFIX};
-pub use listener::certificate::NodeCertificate;
 pub use listener::transfers::{REQUEST_GAP_MAX, Transfer, TransferPurpose, Transfers};
 pub use listener::{ListenerKind, Proxy};
 pub use outcome::{Failure, Reply, ServedFrom};
+pub use tls::node::NodeCertificate;

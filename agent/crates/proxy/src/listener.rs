@@ -11,7 +11,6 @@
 //! waiting. `unread` notices an HTTP/2 client that reads none of its responses, and `span` has a
 //! request's tracing span.
 
-pub(crate) mod certificate;
 mod heartbeat;
 mod http1;
 mod http2;
@@ -50,7 +49,6 @@ use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::{Instrument as _, Span};
 
-use self::certificate::{CertificateFiles, FIRST_BYTE_GRACE, begins_with_tls};
 use self::limits::{CONNECTION_LIMITS, CONNECTIONS_MAX};
 use self::span::InstrumentedBody;
 use self::transfers::{TransferPurpose, Transfers};
@@ -67,6 +65,7 @@ use crate::pipeline::{Pipeline, unidentified_item};
 use crate::provider::BlobProvider;
 use crate::registry::tags::{TagHomes, TagTtls};
 use crate::settings::{ProxyError, ProxySettings};
+use crate::tls::node::{CertificateFiles, FIRST_BYTE_GRACE, begins_with_tls};
 use crate::tls::{self, ServerIdentity, negotiated_http2};
 use crate::{framing, respond};
 

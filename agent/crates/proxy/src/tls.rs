@@ -2,6 +2,8 @@
 //!
 //! Callers choose the certificate for each connection.
 
+pub(crate) mod node;
+
 use std::sync::Arc;
 use std::time::Duration;
 

@@ -111,7 +111,8 @@ fn may_be_damaged(trial: &Trial<'_>, saved: &[Bytes]) -> bool {
     } else {
         &[]
     };
-    let is_believed = !has_digest && !(twists.no_cache && trial.is_alone());
+    let is_compared = twists.no_cache && trial.is_alone();
+    let is_believed = !has_digest && !is_compared;
     let earlier = trial.all_visits.iter();
     let earlier = earlier.filter(|it| is_believed && has_right_ends(trial, it));
     let damages = present.iter().chain(earlier);

@@ -21,6 +21,8 @@ use http::header::CONTENT_TYPE;
 
 use super::access_cache::REFUSAL_TTL;
 use super::*;
+use crate::authorize::headers::default_manifest_headers;
+use darter_images::manifest::Descriptor;
 
 const BLOB: &[u8] = b"0123456789";
 const CREDENTIALS_TTL: Duration = Duration::from_secs(24 * 3600);

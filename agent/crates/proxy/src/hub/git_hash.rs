@@ -21,6 +21,7 @@ use tracing::Instrument as _;
 
 use super::file_url;
 use super::metadata::HubFile;
+use super::requests::whole_unconditional_request;
 use crate::adapter::{Content, Services};
 use crate::file::ends::{self, Comparison};
 
@@ -119,7 +120,7 @@ impl GitHash {
 
     /// Hashes a new response of the hub.
     async fn hash_at_hub(&self, upstream: &Upstream, request: &UpstreamRequest) -> Option<String> {
-        let request = super::whole_unconditional_request(request, request.url.clone());
+        let request = whole_unconditional_request(request, request.url.clone());
         let extra_headers = None;
         let followed = upstream.request_following_redirects(&Method::GET, &request, extra_headers);
         let response = followed.await.ok()?.response;

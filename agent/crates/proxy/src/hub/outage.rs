@@ -22,6 +22,7 @@ use super::file_url::{self, COMMIT_HEADER};
 use super::git_hash::GitHash;
 use super::metadata::{ENTRY_NOT_FOUND_CODE, ERROR_CODE_HEADER, HubFile};
 use super::refs::{HubRefs, described_commit};
+use super::requests::whole_unconditional_request;
 use super::resource::{HubItem, HubResource};
 use crate::adapter::Services;
 use crate::authorize::{Authorizer, OutageIdentity, Principal, Repository};
@@ -225,7 +226,7 @@ impl HubFacts {
             // A stale response takes its headers from the file's description.
             saved.headers.clear();
             let hash = GitHash::of(&file);
-            let request = super::whole_unconditional_request(&self.request, file.url.clone());
+            let request = whole_unconditional_request(&self.request, file.url.clone());
             self.record_read_grant(&file);
             let record = move || self.record_response(self.body_subject(&file), saved);
             match hash {

@@ -72,6 +72,10 @@ fn from(seen: &SeenRequest) -> Option<usize> {
 
 /// Returns the response of an upstream with this version of a file.
 fn answer(file: &[u8], tag: &str, seen: &SeenRequest) -> Vec<u8> {
+    if seen.header("range") == Some("bytes=0-16383") {
+        let range = format!("bytes 0-16383/{}", file.len());
+        return reply(206, &[("content-range", &range)], &file[..16384]);
+    }
     match from(seen).filter(|from| *from < file.len() && seen.header("if-range") == Some(tag)) {
         Some(from) => {
             let range = format!("bytes {from}-{}/{}", file.len() - 1, file.len());
@@ -232,19 +236,19 @@ async fn the_next_call_resumes_and_never_mixes_versions() {
     let tagged = half(&[("etag", "\"1\"")]);
     assert_eq!(
         interrupted(tagged.clone(), old.clone(), "\"1\"", &path).await,
-        [None, Some(0), Some(500_000)]
+        [None, None, Some(500_000)]
     );
     std::fs::remove_file(&path).unwrap();
     // A rebuild has kept the length and the validator.
     let rebuilt = old.iter().map(|byte| !byte).collect();
     assert_eq!(
         interrupted(tagged.clone(), rebuilt, "\"1\"", &path).await,
-        [None, Some(0), None]
+        [None, None, None]
     );
     std::fs::remove_file(&path).unwrap();
     assert_eq!(
         interrupted(tagged, new.clone(), "\"2\"", &path).await,
-        [None, Some(0), Some(500_000)]
+        [None, None, Some(500_000)]
     );
     std::fs::remove_file(&path).unwrap();
     // There is no validator, or only a weak one.

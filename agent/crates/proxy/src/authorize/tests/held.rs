@@ -4,6 +4,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 
 use super::*;
+use darter_swarm::tags::ManifestInfo;
 
 pub(super) const IMAGE: &str = "application/vnd.oci.image.manifest.v1+json";
 

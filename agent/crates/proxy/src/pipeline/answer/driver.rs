@@ -198,8 +198,12 @@ impl FailoverDriver<'_> {
 }
 
 fn symptom_of(failure: &Failure) -> Symptom {
-    let Failure::NoUsableResponse(error) = failure else {
-        return Symptom::ServerFault;
+    let error = match failure {
+        Failure::NoUsableResponse(error) => error,
+        Failure::ErrorResponse { status, .. } if status.is_server_error() => {
+            return Symptom::ServerFault;
+        }
+        _ => return Symptom::Other,
     };
     match &**error {
         UpstreamError::Stalled | UpstreamError::TimedOut { .. } => Symptom::Silence,

@@ -117,7 +117,7 @@ impl StaleResponder<'_> {
     /// Returns whether containerd must try the registry itself before it gets a stale response.
     ///
     /// A `hosts.toml` without TLS is written by hand, and may have no last resort. Its client is
-    /// served at once if it is bound to fail too: the registry hangs or sends errors, or the
+    /// served at once if it is bound to fail too: the registry hangs or sends a 5xx, or the
     /// node has lost its network.
     async fn awaits_last_resort(&self, request: &ClientRequest) -> bool {
         if !request.asks_again_as_last_resort() {

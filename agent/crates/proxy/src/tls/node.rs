@@ -23,7 +23,7 @@ use crate::tls::{CertificatePair, ServerIdentity};
 const HANDSHAKE_RECORD: u8 = 22;
 
 /// How long a stopping agent waits to learn whether a new client speaks TLS.
-pub(super) const FIRST_BYTE_GRACE: Duration = Duration::from_millis(100);
+pub(crate) const FIRST_BYTE_GRACE: Duration = Duration::from_millis(100);
 
 /// The text of the certificate and of its key. It is no CA, so it vouches for no other server.
 #[derive(Clone)]
@@ -91,20 +91,20 @@ impl NodeCertificate {
 }
 
 /// Waits for a client's first byte, and leaves it unread.
-pub(super) async fn begins_with_tls(stream: &TcpStream) -> bool {
+pub(crate) async fn begins_with_tls(stream: &TcpStream) -> bool {
     let mut first = [0];
     stream.peek(&mut first).await.is_ok() && first == [HANDSHAKE_RECORD]
 }
 
 /// The places where the agent looks for its certificate.
-pub(super) struct CertificateFiles {
+pub(crate) struct CertificateFiles {
     paths: Vec<PathBuf>,
     /// Stays in use if the files vanish, as when somebody empties the cache.
     latest: Mutex<Option<ServerIdentity>>,
 }
 
 impl CertificateFiles {
-    pub(super) fn new(paths: Vec<PathBuf>) -> Self {
+    pub(crate) fn new(paths: Vec<PathBuf>) -> Self {
         let identity = read_first(&paths);
         if identity.is_none()
             && let Some(path) = paths.iter().find(|path| path.exists())
@@ -122,7 +122,7 @@ impl CertificateFiles {
     }
 
     /// Reads the files again, so that a new certificate needs no reload.
-    pub(super) async fn identity(&self) -> Option<ServerIdentity> {
+    pub(crate) async fn identity(&self) -> Option<ServerIdentity> {
         let paths = self.paths.clone();
         let found = tokio::task::spawn_blocking(move || read_first(&paths)).await;
         let mut latest = lock(&self.latest);
