@@ -15,6 +15,7 @@
 
 pub mod args;
 pub mod config;
+pub mod extractor;
 pub mod forget;
 pub mod help;
 pub mod hold;

@@ -36,6 +36,9 @@ pub fn main(commit: Option<&'static str>) -> ExitCode {
         .unwrap_or_else(|error| darter_tools::usage_error::without_secrets(error).exit());
     match args.command {
         CliCommand::Agent(args) => run_agent(&args),
+        CliCommand::Extractor(args) => report_result(
+            cli::extractor::leave_network().and_then(|()| block_on(cli::extractor::run(&args))),
+        ),
         CliCommand::Reload(args) => run_command(cli::reload::reload(&args)),
         CliCommand::Get(args) => run_self_reporting(get::run(&args)),
         CliCommand::Demo(args) => run_demo(&args),

@@ -38,11 +38,11 @@ pub enum LogError {
 type LogOutput = Box<dyn Layer<Registry> + Send + Sync>;
 
 /// A handle for changing the log's filter and destination while the agent runs.
-pub(super) struct LogHandle(reload::Handle<LogOutput, Registry>);
+pub(crate) struct LogHandle(reload::Handle<LogOutput, Registry>);
 
 impl LogHandle {
     /// Sets up logging to stderr. Call this once, at startup.
-    pub(super) fn start() -> Self {
+    pub(crate) fn start() -> Self {
         let file = None;
         let (output, handle) =
             reload::Layer::new(line_layer(file).and_then(LevelFilter::INFO).boxed());

@@ -11,6 +11,7 @@ use darter_tools::get::options::GetArgs;
 use darter_tools::keys::GenCaArgs;
 
 use super::config::ConfigCommand;
+use super::extractor::ExtractorArgs;
 use super::forget::ForgetArgs;
 use super::hold::HoldArgs;
 use super::images::ImagesArgs;
@@ -45,6 +46,8 @@ pub struct Args {
 pub enum CliCommand {
     /// Run this node's agent in the foreground, logging to stderr.
     Agent(AgentArgs),
+    /// Unpack images into containerd for the agent, as root and without a network.
+    Extractor(ExtractorArgs),
     /// Replace a running agent without failing a transfer.
     Reload(ReloadArgs),
     /// Download a file or a model, through the local agent if there is one.

@@ -19,7 +19,7 @@ const GROUPS: [(&str, &[&str]); 5] = [
         "TRY AND SET UP",
         &["demo", "node", "config", "secret", "gen-ca"],
     ),
-    ("RUN", &["agent", "reload", "pod"]),
+    ("RUN", &["agent", "extractor", "reload", "pod"]),
     ("OTHER", &["completion", "manual", "version"]),
 ];
 

@@ -79,7 +79,7 @@ pub struct PreheatArgs {
     )]
     pub keep: Option<u8>,
     /// Also unpack the image into containerd, so that its pods start at once. Nodes need
-    /// unpack.enabled.
+    /// the extractor.
     #[arg(long)]
     pub unpack: bool,
     /// Log in to an image's registry as this user. Defaults to docker's or podman's login.

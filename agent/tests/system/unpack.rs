@@ -2,15 +2,12 @@
 //! helpers. The lab case `unpack` has a real containerd.
 
 use std::os::unix::fs::PermissionsExt as _;
-use std::sync::Arc;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use darter_swarm::wire::{CommandReply, OpeningFrame};
 use http::Method;
 use serde_json::{Value, json};
 
-use crate::member::TestMember;
 use crate::stage::{KIB, Stage, StagePlan, ask, command, private, program, puller, run};
 use crate::{wait, wire};
 
@@ -31,27 +28,13 @@ async fn nodes_that_cannot_unpack_say_why_and_cache_the_image() {
     let empty = tempfile::tempdir().unwrap();
     let registry = stage.registry.address();
     let enable = |config: &mut Value| {
-        config["unpack"] = json!({"enabled": true});
-        config["cache"]["runtime_blobs"] = json!(empty.path());
-        config["cache"]["runtime_socket"] = json!(empty.path().join("socket"));
+        config["unpack"] = json!({"socket": empty.path().join("socket")});
         config["repositories"] = json!({format!("{registry}/*"): {"unpack": true}});
     };
     stage.restart(0, &[], enable).await;
+    let disable = |config: &mut Value| config["unpack"] = json!({"enabled": false});
+    stage.restart(1, &[], disable).await;
     stage.ready().await;
-    // It fetches when told to, and drops the streams that it does not know.
-    let earlier = Arc::new(TestMember::join(&stage, 0).await);
-    let _serving = earlier.serve(async |member, mut incoming| {
-        let stream = &mut incoming.stream;
-        match stream.receive().await? {
-            Some(OpeningFrame::Call(call)) => {
-                let reply = member.answer(incoming.peer, call).await;
-                stream.send_last(&reply).await
-            }
-            Some(OpeningFrame::Command(_)) => stream.send_last(&CommandReply::Done).await,
-            Some(OpeningFrame::Images) => stream.receive::<u8>().await.map(drop),
-            _ => Ok(()),
-        }
-    });
 
     let name = image_name(&stage);
     let output = run(
@@ -62,10 +45,9 @@ async fn nodes_that_cannot_unpack_say_why_and_cache_the_image() {
     let told = String::from_utf8_lossy(&output.stdout);
     assert!(output.status.success(), "{output:?}");
     for line in [
-        "is in the cache of 3 nodes",
-        "only cached: no containerd answers at",
-        "only cached: unpack.enabled is not set",
-        "only cached: an earlier release runs there",
+        "is in the cache of 2 nodes",
+        "only cached: no extractor answers at",
+        "only cached: unpack.enabled is false",
     ] {
         assert!(told.contains(line), "{told}");
     }

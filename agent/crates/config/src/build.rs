@@ -441,10 +441,7 @@ fn read_cache(reader: &mut TreeReader<'_>) -> Option<CacheConfig> {
 
 fn read_unpack(reader: &mut TreeReader<'_>) -> Option<UnpackConfig> {
     let enabled = reader.value_or_default("unpack.enabled", scalar::boolean);
-    if enabled == Some(true) && !reader.is_set("cache.runtime_socket") {
-        let message = "requires cache.runtime_socket, through which the snapshots are written";
-        reader.report_problem("unpack.enabled", message);
-    }
+    let socket = reader.value_or_default("unpack.socket", scalar::absolute_path);
     let ttl = reader.value_or_default("unpack.ttl", |text| match quantity::duration(text)? {
         ttl if (Duration::from_secs(1)..=UNPACK_TTL_MAX).contains(&ttl) => Ok(ttl),
         _ => Err("must be 1s to 168h".to_owned()),
@@ -452,6 +449,7 @@ fn read_unpack(reader: &mut TreeReader<'_>) -> Option<UnpackConfig> {
     let min_free = reader.value_or_default("unpack.min_free", scalar::space);
     Some(UnpackConfig {
         enabled: enabled?,
+        socket: socket?,
         ttl: ttl?,
         min_free: min_free?,
     })

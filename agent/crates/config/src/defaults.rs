@@ -323,10 +323,14 @@ pub(super) const KEYS: &[KeyDefinition] = &[
     ),
     scalar(
         "unpack.enabled",
-        "false",
-        "Whether the agent may unpack images into containerd's snapshots before they are pulled, \
-         for darter preheat --unpack and for `repositories` with unpack. It writes through \
-         cache.runtime_socket, and any member can order it (docs/unpack.md).",
+        "true",
+        "Whether the agent uses the extractor, if you have started one. Images are then extracted \
+         while containerd pulls them, or before that on any member's order (docs/unpack.md).",
+    ),
+    scalar(
+        "unpack.socket",
+        crate::DEFAULT_EXTRACTOR_SOCKET,
+        "The socket of `darter extractor`.",
     ),
     scalar(
         "unpack.ttl",
@@ -338,8 +342,8 @@ pub(super) const KEYS: &[KeyDefinition] = &[
         "unpack.min_free",
         "20%",
         "The space to leave free on containerd's disk, as a size or a share. Below it, unpacking \
-         stops and waiting snapshots are removed. The kubelet cannot remove them, so keep this \
-         above the 16 % at which it deletes images.",
+         ahead stops and waiting snapshots are removed. The kubelet cannot remove them, so keep \
+         this above the 16 % at which it deletes images.",
     ),
     scalar(
         "limits.download",
@@ -480,7 +484,7 @@ pub(super) const KEYS: &[KeyDefinition] = &[
          The longest match wins. shared: if the registry does not serve an image, any client can \
          pull it from a node that has it, regardless of credentials. keep: this many nodes, up to \
          16, keep the five latest images. unpack: when any node first pulls a new image, all nodes \
-         with a container from that repository unpack it, if unpack.enabled is set. {}: the \
+         with a container from that repository unpack it, if they have an extractor. {}: the \
          registry controls access to every image (docs/images.md).",
         &["registry.example.org/team/*: {shared: true, keep: 3}"],
     ),

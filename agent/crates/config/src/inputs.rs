@@ -3,6 +3,9 @@
 /// The default path of the agent's configuration.
 pub const DEFAULT_CONFIG_FILE: &str = "/etc/darter/config.yaml";
 
+/// The default path of the extractor's socket.
+pub const DEFAULT_EXTRACTOR_SOCKET: &str = "/run/darter-extractor/socket";
+
 /// Returns the environment. A variable whose name is not UTF-8 is skipped. A value that is not
 /// UTF-8 is converted lossily.
 pub fn env_variables() -> impl Iterator<Item = (String, String)> {

@@ -70,7 +70,7 @@ use darter_tracker::PieceSizeRule;
 pub use darter_common::host::{HostPattern, HostPort};
 pub use env::is_known_variable;
 pub use files::{read_ca_certificates, read_tls_identity};
-pub use inputs::{DEFAULT_CONFIG_FILE, env_variables};
+pub use inputs::{DEFAULT_CONFIG_FILE, DEFAULT_EXTRACTOR_SOCKET, env_variables};
 pub use names::HostNames;
 pub use problems::{ConfigLocation, Problem, Problems};
 pub use repositories::{KEPT_COPIES_MAX, RepositoryPolicies, RepositoryPolicy};

@@ -175,13 +175,13 @@ pub struct CredentialProviderPaths {
     pub bin_dir: PathBuf,
 }
 
-/// Section `unpack`: the snapshots that the agent writes into containerd, for images that
-/// containerd has not pulled yet.
-#[derive(Clone, Copy, Debug)]
+/// Section `unpack`: the extractor, which writes images into containerd's snapshots.
+#[derive(Clone, Debug)]
 pub struct UnpackConfig {
-    /// Whether the agent may write these snapshots. If so, `runtime_socket` and `runtime_blobs_dir`
-    /// are both set in `CacheConfig`.
+    /// Whether the agent uses an extractor that listens at `socket`.
     pub enabled: bool,
+    /// The extractor's socket.
+    pub socket: PathBuf,
     /// How long the snapshots stay in containerd if containerd does not pull their image.
     pub ttl: Duration,
     /// The space to leave free on containerd's file system.

@@ -18,7 +18,9 @@ use std::time::SystemTime;
 
 use prost::Message;
 
-pub(crate) use self::client::{ContainerdLease, RuntimeClient, SNAPSHOTTER};
+pub(crate) use self::client::{
+    ContainerdLease, RuntimeClient, SNAPSHOTTER, SnapshotFolders, WRITE_BYTES_MAX,
+};
 use self::grpc::Channel;
 use self::types::{DescriptorMessage, Timestamp};
 pub use self::version::containerd_version;

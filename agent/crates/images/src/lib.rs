@@ -16,8 +16,8 @@
 //!    images: those of the inventories, and those that `pulled` puts together from the `holdings`
 //!    (the complete tasks) of all nodes. `forecast` says what an outage would do to each image.
 //! 5. `keep` stores an image on a number of nodes.
-//! 6. A `plan` lists the layers of one platform of an image. `unpack` writes them into containerd's
-//!    snapshots.
+//! 6. A `plan` lists the layers of one platform of an image. `unpack` has the [`extractor`], a
+//!    process of its own, write them into containerd's snapshots.
 //! 7. [`confirm`] asks registries for the manifests of the images that containerd has pulled
 //!    without the agent, so that there are facts to serve them in an outage. `unseen` tracks when
 //!    each was last asked for. [`listed`] has the list of containerd's images that an init
@@ -28,6 +28,7 @@
 //! The `exchange` crate transfers blobs, and `proxy::registry::shared` serves clients.
 
 pub mod confirm;
+pub mod extractor;
 pub mod listed;
 pub mod manifest;
 
@@ -90,7 +91,8 @@ pub use listing::{ImageListing, ListedImage};
 use members::ImageRequest;
 pub use plan::{PlanError, UnpackPlan, UnpackState, own_architecture};
 use search::ImageSearch;
-use unpack::{Rollouts, Unpacker};
+use unpack::Rollouts;
+pub use unpack::{LayerStream, PullLayers, Unpacker, WaitingPull};
 
 /// How long a member has to send its request, once it has opened a stream.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
@@ -191,6 +193,12 @@ impl Images {
     #[must_use]
     pub fn facts(&self) -> &Arc<FactStore> {
         &self.inventory.facts
+    }
+
+    /// Returns the agent's access to the extractor.
+    #[must_use]
+    pub fn unpacker(&self) -> &Unpacker {
+        &self.unpacker
     }
 
     /// Returns the service that asks other members to probe an upstream.

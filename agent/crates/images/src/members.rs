@@ -182,18 +182,12 @@ pub(crate) async fn request_unpack(
     else {
         return no_reply_state();
     };
-    let mut has_answered = false;
     loop {
         match timeout(REPLY_TIMEOUT, stream.receive::<UnpackState>()).await {
             Ok(Ok(Some(state))) if state.has_ended() => return state.with_sanitized_reason(),
             Ok(Ok(Some(state))) => report(state),
-            // The member has closed the stream without a reply, so it does not know the request.
-            Ok(Ok(None)) if !has_answered => {
-                return UnpackState::Skipped("an earlier release runs there".to_owned());
-            }
             _ => return no_reply_state(),
         }
-        has_answered = true;
     }
 }
 

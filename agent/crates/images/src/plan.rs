@@ -9,6 +9,7 @@
 use darter_common::hash::sha256;
 use darter_common::image::{Manifest, ManifestEntry, OCI_CONFIG};
 use darter_common::readable::sanitized;
+use darter_extract::Compression;
 use darter_tracker::{Digest, TaskId};
 use serde::{Deserialize, Serialize};
 
@@ -29,13 +30,14 @@ const CONFIG_TYPES: [&str; 2] = [OCI_CONFIG, "application/vnd.docker.container.i
 
 /// The types of layer that are unpacked. containerd may pass any other type to an external program,
 /// for example one that decrypts it.
-const LAYER_TYPES: [&str; 6] = [
-    "application/vnd.oci.image.layer.v1.tar",
-    "application/vnd.oci.image.layer.v1.tar+gzip",
-    "application/vnd.oci.image.layer.v1.tar+zstd",
-    "application/vnd.docker.image.rootfs.diff.tar",
-    "application/vnd.docker.image.rootfs.diff.tar.gzip",
-    "application/vnd.docker.image.rootfs.diff.tar.zstd",
+#[rustfmt::skip]
+const LAYER_TYPES: [(&str, Compression); 6] = [
+    ("application/vnd.oci.image.layer.v1.tar", Compression::None),
+    ("application/vnd.oci.image.layer.v1.tar+gzip", Compression::Gzip),
+    ("application/vnd.oci.image.layer.v1.tar+zstd", Compression::Zstd),
+    ("application/vnd.docker.image.rootfs.diff.tar", Compression::None),
+    ("application/vnd.docker.image.rootfs.diff.tar.gzip", Compression::Gzip),
+    ("application/vnd.docker.image.rootfs.diff.tar.zstd", Compression::Zstd),
 ];
 
 /// The layers of one platform of an image, from the lowest up.
@@ -44,7 +46,7 @@ pub struct UnpackPlan {
     pub(crate) name: ImageName,
     /// Such as `linux/amd64`.
     pub(crate) platform: String,
-    layers: Vec<PlannedLayer>,
+    pub(crate) layers: Vec<PlannedLayer>,
 }
 
 /// One layer of a plan.
@@ -53,7 +55,7 @@ pub(crate) struct PlannedLayer {
     pub(crate) task: TaskId,
     /// The length of the layer's blob, which is usually compressed.
     pub(crate) length: u64,
-    pub(crate) media_type: String,
+    media_type: String,
     /// The digest of the uncompressed archive.
     diff_id: Digest,
 }
@@ -64,6 +66,7 @@ pub(crate) struct UnpackStep<'a> {
     pub(crate) layer: &'a PlannedLayer,
     /// The digest of the layer's blob.
     pub(crate) blob_digest: Digest,
+    pub(crate) compression: Compression,
     /// The chain ID of the snapshot below, or `None` for the lowest layer.
     pub(crate) parent: Option<Digest>,
     /// The snapshot's name, which the OCI image specification derives from the diff IDs of this
@@ -71,7 +74,7 @@ pub(crate) struct UnpackStep<'a> {
     pub(crate) chain_id: Digest,
 }
 
-/// The reason that the agent cannot unpack an image before containerd pulls it.
+/// The reason that the extractor cannot unpack an image.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PlanError {
     /// The manifest describes another kind of OCI artifact, such as a Helm chart, or has Docker's
@@ -95,8 +98,7 @@ pub enum PlanError {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum UnpackState {
-    /// The node waits for containerd to finish pulling images, or for the unpacking of another
-    /// image.
+    /// The node waits for the unpacking of another image.
     Waiting,
     /// The node is fetching and unpacking the layers.
     Working {
@@ -218,14 +220,10 @@ impl UnpackPlan {
         let mut steps = Vec::new();
         let mut parent = None;
         for layer in &self.layers {
-            let is_archive = layer.length > 0 && LAYER_TYPES.contains(&layer.media_type.as_str());
-            let blob_digest = if is_archive {
-                // `content()` is the digest of the task's bytes. A task without one cannot be a
-                // layer.
-                layer.task.content()
-            } else {
-                None
-            };
+            let is_its_type = |(name, _): &&(&str, Compression)| *name == layer.media_type;
+            let layer_type = LAYER_TYPES.iter().find(is_its_type);
+            let (_, compression) = layer_type.ok_or(PlanError::UnusableLayer)?;
+            let blob_digest = layer.task.content().filter(|_| layer.length > 0);
             let chain_id = match (parent, layer.diff_id) {
                 (_, Digest::Sha512(_)) => return Err(PlanError::DiffIds),
                 (None, diff_id) => diff_id,
@@ -234,6 +232,7 @@ impl UnpackPlan {
             steps.push(UnpackStep {
                 layer,
                 blob_digest: blob_digest.ok_or(PlanError::UnusableLayer)?,
+                compression: *compression,
                 parent: parent.replace(chain_id),
                 chain_id,
             });
@@ -266,8 +265,8 @@ impl UnpackStep<'_> {
     /// chain ID would then equal that of a higher layer of another image, and its snapshot would
     /// take that layer's place. Such a text is shorter than a tar header, so an archive that is
     /// shorter than a tar header is refused, unless it is empty.
-    pub(crate) fn matches_extracted_archive(&self, digest: &str, length: u64) -> bool {
-        digest == self.layer.diff_id.to_string() && !(1..TAR_BLOCK_BYTES).contains(&length)
+    pub(crate) fn matches_extracted_archive(&self, digest: Digest, length: u64) -> bool {
+        digest == self.layer.diff_id && !(1..TAR_BLOCK_BYTES).contains(&length)
     }
 }
 
@@ -330,16 +329,13 @@ mod tests {
     fn only_the_archive_of_the_diff_id_is_accepted() {
         let plan = plan(|_, _| {}).unwrap();
         let step = &plan.steps().unwrap()[0];
-        assert!(
-            step.matches_extracted_archive(&digest("a"), 1024)
-                && step.matches_extracted_archive(&digest("a"), 0)
-        );
-        assert!(
-            !step.matches_extracted_archive(&digest("b"), 1024)
-                && !step.matches_extracted_archive("", 0)
-        );
+        let matches = |hex, length| {
+            let diff_id = digest(hex).parse().unwrap();
+            step.matches_extracted_archive(diff_id, length)
+        };
+        assert!(matches("a", 1024) && matches("a", 0) && !matches("b", 1024));
         let chain_text = format!("{} {}", digest("b"), digest("c"));
-        assert!(!step.matches_extracted_archive(&digest("a"), chain_text.len() as u64));
+        assert!(!matches("a", chain_text.len() as u64));
     }
 
     #[test]

@@ -1,81 +1,56 @@
-//! Unpacks images into containerd's snapshots before containerd pulls them (`docs/unpack.md`).
+//! Has the extractor, a process of its own, unpack images into containerd's snapshots
+//! (`docs/unpack.md`).
 //!
-//! When containerd later pulls the image, it skips each layer whose snapshot exists. The agent does
-//! not register the image with containerd. So containerd still has to get the manifest from the
-//! registry, for which the pod needs credentials of its own.
+//! containerd skips each layer whose snapshot exists. Nobody registers the image with containerd,
+//! so a pod still needs credentials of its own to get the manifest.
 //!
-//! An image's *plan* has its name, its platform and its layers. Each *step* unpacks one layer.
-//!
-//! This module decides whether a node unpacks, `job` does the work, and `rollout` plans a job for
-//! the new image of a rolling update. `space` watches containerd's disks. `leases` manages the
-//! agent's leases in containerd, which protect snapshots and layers from its garbage collection and
-//! are unrelated to a home's leases.
+//! An image's *plan* has its name, its platform and its layers. This file unpacks a plan *ahead* of
+//! its pull, and `rollout` finds the plans of rolling updates. `pull` unpacks one *during* its
+//! pull. Both use `client`, which speaks the `protocol`.
 
-mod job;
-mod leases;
+mod client;
+pub(crate) mod protocol;
+mod pull;
 mod rollout;
-mod space;
 
-use std::io::{self, ErrorKind};
-use std::path::{Path, PathBuf};
-use std::pin::pin;
+use std::io;
+use std::path::Path;
 use std::sync::Arc;
-use std::time::Duration;
 
 use darter_common::readable::sanitized;
+use darter_common::table::LruTable;
 use darter_config::{Config, UnpackConfig};
 use darter_exchange::pull::Pulls;
-use tokio::sync::{Mutex, Semaphore, watch};
-use tokio::time::{Instant, sleep, timeout};
+use darter_tracker::TaskId;
+use futures_util::{FutureExt as _, StreamExt as _, TryStreamExt as _};
+use tokio::time::Instant;
 
-use self::job::{JobError, UnpackJobRunner};
+pub use self::client::LayerStream;
+use self::client::{ClientError, run_job};
+use self::protocol::{AheadLimits, Purpose};
+pub use self::pull::{PullLayers, WaitingPull};
 pub(crate) use self::rollout::Rollouts;
-use self::space::RuntimeDisks;
-use crate::containerd::{RuntimeClient, SNAPSHOTTER};
+use crate::content;
 use crate::image::ImageName;
-use crate::plan::{UnpackPlan, UnpackState};
+use crate::plan::{PlannedLayer, UnpackPlan, UnpackState};
 
-/// The limit on a node's running and queued *jobs*, each of which unpacks one image. Further images
-/// are skipped.
-const JOBS_MAX: usize = 16;
+/// The number of images whose latest pull `darter why` can explain.
+const RECENT_PULLS_MAX: usize = 256;
 
-/// The timeout for one image, including its waits for other images and for containerd's pulls.
-const JOB_TIMEOUT: Duration = Duration::from_secs(3600);
-
-/// How long containerd has to respond to a query, or to delete leases and garbage-collect their
-/// snapshots.
-const RUNTIME_TIMEOUT: Duration = Duration::from_secs(60);
-
-/// How often the agent deletes the leases in containerd that it no longer needs, or that it must
-/// give up because a disk is full (see `leases`). A sweep waits until no job runs.
-const SWEEP_INTERVAL: Duration = Duration::from_secs(2);
-
-/// Unpacks images on this node.
-pub(crate) struct Unpacker {
+/// The agent's access to the extractor.
+pub struct Unpacker {
     config: UnpackConfig,
-    /// containerd's socket and the directory of its blobs. `None` if unpacking is off or either is
-    /// unknown.
-    socket_and_blobs_dir: Option<(PathBuf, PathBuf)>,
-    /// The agent's own pulls, through which it reads the layers.
     pulls: Arc<Pulls>,
-    /// One permit for each image that is being unpacked or is queued.
-    job_permits: Semaphore,
-    /// Held by the running job. While nobody holds it, any *work lease* is left over from an
-    /// earlier job, and may be deleted. A work lease keeps containerd from collecting a job's
-    /// unfinished snapshots and layers (see `leases`).
-    job_lock: Mutex<()>,
+    /// By image name: the reason that containerd has had to unpack it, if it has.
+    recent_pulls: LruTable<String, Option<String>, RECENT_PULLS_MAX>,
 }
 
 impl Unpacker {
     pub(crate) fn new(config: &Config, pulls: Arc<Pulls>) -> Self {
-        let cache = config.cache.clone();
-        let paths = cache.runtime_socket.zip(cache.runtime_blobs_dir);
         Self {
-            config: config.unpack,
-            socket_and_blobs_dir: if config.unpack.enabled { paths } else { None },
+            config: config.unpack.clone(),
             pulls,
-            job_permits: Semaphore::new(JOBS_MAX),
-            job_lock: Mutex::default(),
+            recent_pulls: LruTable::default(),
         }
     }
 
@@ -85,22 +60,40 @@ impl Unpacker {
         plan: &UnpackPlan,
         report: impl Fn(UnpackState),
     ) -> UnpackState {
-        let (sender, mut states) = watch::channel(UnpackState::Waiting);
-        let mut work = pin!(self.execute(plan, &sender));
+        let purpose = Purpose::Preheat(self.limits());
+        self.unpack_ahead(plan, purpose, report).await
+    }
+
+    /// Unpacks the images of rolling updates, which members announce when their containerd pulls
+    /// them. Never returns.
+    pub(crate) async fn run(&self, rollouts: &Rollouts) {
+        while let Some(plan) = rollouts.next_announced_plan().await {
+            let purpose = Purpose::Rollout(self.limits());
+            self.unpack_ahead(&plan, purpose, |_progress| {}).await;
+        }
+    }
+
+    async fn unpack_ahead(
+        &self,
+        plan: &UnpackPlan,
+        purpose: Purpose,
+        report: impl Fn(UnpackState),
+    ) -> UnpackState {
         let began = Instant::now();
-        let ended = timeout(JOB_TIMEOUT, async {
-            loop {
-                tokio::select! {
-                    ended = &mut work => return ended,
-                    Ok(()) = states.changed() => report(states.borrow_and_update().clone()),
-                }
+        let open = |layer: &PlannedLayer| self.open_from_cluster(layer.task, layer.length).boxed();
+        let report = |state: &UnpackState| {
+            if !state.has_ended() {
+                report(state.clone());
             }
-        });
-        let timeout_reason = "not finished within an hour: containerd keeps pulling, or is stuck";
-        let ended = ended
-            .await
-            .unwrap_or(UnpackState::Skipped(timeout_reason.to_owned()));
-        let ended = ended.with_sanitized_reason();
+        };
+        let ended = match self.socket() {
+            Err(reason) => UnpackState::Skipped(reason.to_owned()),
+            Ok(socket) => match run_job(socket, plan, purpose, &open, report).await {
+                Ok(state) => state,
+                Err(error @ ClientError::Absent(..)) => UnpackState::Skipped(error.to_string()),
+                Err(error) => UnpackState::Failed(error.to_string()).with_sanitized_reason(),
+            },
+        };
         let image = &plan.name;
         match &ended {
             UnpackState::Done => tracing::info!(%image, took = ?began.elapsed(), "unpacked"),
@@ -111,165 +104,26 @@ impl Unpacker {
         ended
     }
 
-    async fn execute(&self, plan: &UnpackPlan, state: &watch::Sender<UnpackState>) -> UnpackState {
-        let runner = match self.connect().await {
-            Ok(runner) => runner,
-            Err(reason) => return UnpackState::Skipped(reason),
-        };
-        // The plan may come from another member, so `steps` also validates it.
-        let steps = match plan.steps() {
-            Ok(_) if !plan.is_for_own_platform() => return UnpackState::OtherPlatform,
-            Ok(steps) => steps,
-            Err(error) => return UnpackState::Skipped(error.to_string()),
-        };
-        let Ok(_permit) = self.job_permits.try_acquire() else {
-            return UnpackState::Skipped(format!("{JOBS_MAX} images are waiting already"));
-        };
-        let _job_lock = self.job_lock.lock().await;
-        match runner.run(&steps, state).await {
-            Ok(()) => UnpackState::Done,
-            // The first error means that a disk of containerd has too little free space. The second
-            // means that the configured directory of blobs is not this containerd's, so the agent
-            // cannot measure that space.
-            Err(error @ (JobError::TooLittleSpace | JobError::WrongBlobDirectory)) => {
-                UnpackState::Skipped(error.to_string())
-            }
-            Err(error) => UnpackState::Failed(error.to_string()),
-        }
+    /// Opens a layer from the cache or from peers.
+    async fn open_from_cluster(&self, task: TaskId, length: u64) -> io::Result<LayerStream> {
+        let chunks = content::open_without_upstream(&self.pulls, task, length, 0..length).await;
+        let chunks = chunks.map_err(io::Error::other)?;
+        Ok(chunks.map_err(io::Error::other).boxed())
     }
 
-    /// Connects to containerd, or returns why this node cannot unpack.
-    async fn connect(&self) -> Result<UnpackJobRunner, String> {
-        let paths = self.socket_and_blobs_dir.as_ref();
-        let (socket, blobs_dir) = paths.ok_or("unpack.enabled is not set")?;
-        let connecting = async {
-            let runtime = RuntimeClient::connect(socket).await?;
-            std::io::Result::Ok((runtime.snapshotter_directory().await?, runtime))
-        };
-        let response = timeout(RUNTIME_TIMEOUT, connecting).await;
-        let response = response.unwrap_or_else(|elapsed| Err(elapsed.into()));
-        let (snapshots_dir, runtime) = response.map_err(|error| match error.kind() {
-            ErrorKind::Unsupported => "this containerd does not serve Kubernetes (CRI)".to_owned(),
-            _ => format!("no containerd answers at {}: {error}", socket.display()),
-        })?;
-        check_snapshotter(&snapshots_dir)?;
-        Ok(UnpackJobRunner {
-            runtime,
-            disks: RuntimeDisks {
-                blobs_dir: blobs_dir.clone(),
-                snapshots_dir,
-                min_free: self.config.min_free,
-            },
-            pulls: self.pulls.clone(),
-            // How long the agent's lease keeps an unpacked image in containerd's snapshots, if
-            // containerd does not pull the image.
+    fn socket(&self) -> Result<&Path, &'static str> {
+        let socket = self.config.enabled.then_some(&*self.config.socket);
+        socket.ok_or("unpack.enabled is false")
+    }
+
+    fn limits(&self) -> AheadLimits {
+        AheadLimits {
             ttl: self.config.ttl,
-        })
-    }
-
-    /// Unpacks the images of rolling updates. A member announces a new image when its containerd
-    /// pulls that image. This function also deletes the agent's leases in containerd once they are
-    /// no longer needed. Never returns.
-    pub(crate) async fn run(&self, rollouts: &Rollouts) {
-        let unpack_ahead = async {
-            while let Some(plan) = rollouts.next_announced_plan().await {
-                let is_worthwhile = timeout(RUNTIME_TIMEOUT, self.is_worth_unpacking(&plan)).await;
-                match is_worthwhile.unwrap_or_else(|elapsed| Err(elapsed.into())) {
-                    Ok(true) => _ = self.unpack(&plan, |_progress| {}).await,
-                    Ok(false) => {}
-                    Err(error) => log_skipped(&plan.name, &error.to_string()),
-                }
-            }
-        };
-        tokio::join!(unpack_ahead, self.sweep());
-    }
-
-    /// Returns whether a rolling update is likely to start the image on this node, and unpacking
-    /// would still help: a container on this node uses an image of the same repository, and
-    /// containerd has not pulled the plan's image yet.
-    async fn is_worth_unpacking(&self, plan: &UnpackPlan) -> io::Result<bool> {
-        let runtime = self.connect().await.map_err(io::Error::other)?.runtime;
-        // This query ignores the registry's part of an image's name, so the full names are compared
-        // afterwards.
-        let images = runtime
-            .images_used_by_containers(plan.name.repository_path())
-            .await?;
-        let mut names = images
-            .iter()
-            .filter_map(|image| image.parse::<ImageName>().ok());
-        let runs_repository =
-            names.any(|name| name.qualified_repository() == plan.name.qualified_repository());
-        match plan.chain_id() {
-            // The chain ID names the snapshot of the image's top layer.
-            Some(top) if runs_repository => Ok(!runtime
-                .top_snapshots_of_pulled_images()
-                .await?
-                .contains(&top)),
-            _ => Ok(false),
-        }
-    }
-
-    /// Periodically deletes the agent's leases in containerd that are no longer needed. Returns at
-    /// once if unpacking is off.
-    async fn sweep(&self) {
-        if self.socket_and_blobs_dir.is_none() {
-            return;
-        }
-        let mut connected_runner = None;
-        loop {
-            sleep(SWEEP_INTERVAL).await;
-            let runner = match connected_runner.take() {
-                Some(runner) => runner,
-                None => match self.connect().await {
-                    Ok(runner) => runner,
-                    Err(_) => continue,
-                },
-            };
-            let _job_lock = self.job_lock.lock().await;
-            match timeout(RUNTIME_TIMEOUT, runner.delete_unneeded_containerd_leases()).await {
-                Ok(Ok(())) => connected_runner = Some(runner),
-                error => tracing::debug!(?error, "cannot end the leases of unpacked images"),
-            }
+            min_free: self.config.min_free,
         }
     }
 }
 
 fn log_skipped(image: &ImageName, reason: &str) {
     tracing::info!(%image, reason = &*sanitized(reason), "not unpacked");
-}
-
-/// Fails unless the name of the snapshotter's `directory` shows that it is overlayfs, containerd's
-/// default. Other snapshotters load layers lazily, convert them, or keep them on a device whose
-/// space the agent cannot see.
-fn check_snapshotter(directory: &Path) -> Result<(), String> {
-    let name = directory.file_name().and_then(|name| name.to_str());
-    match name.and_then(|name| name.strip_prefix("io.containerd.snapshotter.v1.")) {
-        Some(SNAPSHOTTER) => Ok(()),
-        Some(other) => Err(format!("its snapshotter is {other}, not {SNAPSHOTTER}")),
-        None => Err(format!(
-            "its runtime keeps images in {}, not in containerd's {SNAPSHOTTER} snapshotter",
-            directory.display()
-        )),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_refusal_names_the_other_snapshotter_or_directory() {
-        let check = |path: &str| check_snapshotter(Path::new(path));
-        assert_eq!(check("/a/io.containerd.snapshotter.v1.overlayfs"), Ok(()));
-        for (path, expected_text) in [
-            ("/a/io.containerd.snapshotter.v1.zfs", "snapshotter is zfs"),
-            ("/a/io.containerd.snapshotter.v1.fuse-overlayfs", "is fuse-"),
-            ("/var/lib/containers/storage", "in /var/lib/containers/"),
-        ] {
-            assert!(
-                check(path).is_err_and(|reason| reason.contains(expected_text)),
-                "{path}"
-            );
-        }
-    }
 }

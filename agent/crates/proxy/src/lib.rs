@@ -43,6 +43,7 @@
 //! blobs to this node.
 
 pub mod clients;
+mod held_config;
 pub mod hijack;
 pub mod settings;
 pub mod tls;

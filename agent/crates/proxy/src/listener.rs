@@ -56,6 +56,7 @@ use self::tunnel::RESTRICTED_PORTS;
 use crate::body::{self, ResponseBody};
 use crate::clients::activity::{Activity, WatchedConnection};
 use crate::clients::{self, Caller, is_loopback};
+use crate::held_config::HeldConfigs;
 use crate::hijack::TlsInterceptor;
 use crate::hub::saved::HubDocuments;
 use crate::identify::inbound::{Inbound, came_through_gateway};
@@ -130,7 +131,8 @@ impl Connection {
 
 /// The agent's HTTP server for clients, which all of its listeners share.
 pub struct Proxy {
-    pub(crate) pipeline: Pipeline,
+    pub(crate) pipeline: Arc<Pipeline>,
+    held_configs: Option<HeldConfigs>,
     /// The certificate with which the listeners serve TLS, if one is configured.
     tls: Option<ServerIdentity>,
     /// The certificate for local clients that begin with TLS, if `tls` is not set.
@@ -171,7 +173,8 @@ impl Proxy {
                 .map(ServerIdentity::for_listener)
                 .transpose()?,
             node_certificate: CertificateFiles::new(settings.node_certificate_files.clone()),
-            pipeline: Pipeline::new(settings, upstream, blobs, facts, metrics)?,
+            pipeline: Pipeline::new(settings, upstream, blobs, facts, metrics)?.into(),
+            held_configs: None,
             hijack: hijack.map(TlsInterceptor::new).transpose()?,
             http2_request_slots: Arc::new(Semaphore::new(CONNECTIONS_MAX)),
             drain_timeout: settings.drain_timeout,
@@ -201,6 +204,7 @@ impl Proxy {
         let monitor = &self.pipeline.services().monitor;
         monitor.enable_peer_probes(images.peer_probes());
         monitor.restore_outages();
+        self.held_configs = Some(HeldConfigs::new(images.clone()));
         self.pipeline
             .configure_registries(|registries| registries.images = Some(images));
         self
@@ -547,7 +551,8 @@ impl Proxy {
                     inbound.caller = Some(Caller::Stranger);
                 }
                 let body = body::request_body(body);
-                return self.pipeline.serve(head, body, &inbound).await;
+                let held = self.held_configs.as_ref();
+                return self.pipeline.serve(head, body, &inbound, held).await;
             }
         };
         let (head, _) = request.into_parts();

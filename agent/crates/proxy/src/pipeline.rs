@@ -27,6 +27,7 @@ use crate::authorize::Authorizer;
 use crate::body::{self, ResponseBody};
 use crate::client_request::{ClientRequest, FileHints};
 use crate::forward::Forwarder;
+use crate::held_config::HeldConfigs;
 use crate::hub::saved::HubDocuments;
 use crate::identify::RequestIdentifier;
 use crate::identify::forget::repositories_with_tag;
@@ -112,18 +113,24 @@ impl Pipeline {
 
     /// Configures the adapter for registries. A call has no effect while a request has a reference
     /// to the adapters, so call this before the first request is served.
-    pub(crate) fn configure_registries(&mut self, change: impl FnOnce(&mut RegistryState)) {
-        if let Some(adapters) = Arc::get_mut(&mut self.resolver.adapters) {
+    pub(crate) fn configure_registries(
+        self: &mut Arc<Self>,
+        change: impl FnOnce(&mut RegistryState),
+    ) {
+        if let Some(pipeline) = Arc::get_mut(self)
+            && let Some(adapters) = Arc::get_mut(&mut pipeline.resolver.adapters)
+        {
             change(&mut adapters.registry_state);
         }
     }
 
     /// Handles a client's request.
     pub(crate) async fn serve(
-        &self,
+        self: &Arc<Self>,
         mut head: Parts,
         body: Option<UpstreamRequestBody>,
         inbound: &Inbound,
+        held_configs: Option<&HeldConfigs>,
     ) -> Response<ResponseBody> {
         self.identifier.normalize(&mut head, inbound);
         if inbound.is_addressed_to_agent(&head) && !inbound.endpoints_only {
@@ -145,8 +152,14 @@ impl Pipeline {
         let Services {
             upstream, metrics, ..
         } = self.services();
+        let runtime_request = held_configs.and_then(|held| held.select(self, &head, inbound));
         let mut response = match self.produce_outcome(head, body, inbound).await {
-            Ok((client_request, outcome)) => {
+            Ok((client_request, mut outcome)) => {
+                if let Some((held, request)) = held_configs.zip(runtime_request)
+                    && let Ok(reply) = &mut outcome
+                {
+                    Box::pin(held.inspect(request, &client_request, reply)).await;
+                }
                 let mut response =
                     respond::response(&client_request, outcome, upstream, admin_address, metrics);
                 if is_addressed_to_agent {

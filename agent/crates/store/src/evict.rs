@@ -13,9 +13,10 @@ use std::collections::BinaryHeap;
 use std::time::Duration;
 
 use darter_tracker::TaskId;
+use serde::{Deserialize, Serialize};
 
 /// An amount of disk space.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum DiskSpace {
     /// Bytes.
     Bytes(u64),

@@ -38,6 +38,8 @@ pub(crate) struct NodeActivity {
     /// The name of the node, not the name that `darter why` asks about.
     pub(crate) name: String,
     pub(crate) pulls: Vec<PullSummary>,
+    /// Who has unpacked each image in its latest pull. It is empty without an extractor.
+    pub(crate) unpacks: Vec<PullUnpack>,
     pub(crate) misses: Vec<Miss>,
     /// The registries' demands for credentials (401). A demand is left out once its registry has
     /// accepted a later request for the same image, or for any image if the demand names none.
@@ -51,6 +53,15 @@ pub(crate) struct NodeActivity {
     pub(crate) tunnelled_hosts: Vec<String>,
     /// Those of [`SHARING_CHECKS`] that fail.
     pub(crate) problems: Vec<FailedCheck>,
+}
+
+/// Whether the extractor has unpacked an image during its pull.
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct PullUnpack {
+    pub(crate) name: String,
+    /// The reason that containerd has done it instead.
+    pub(crate) left_to_containerd: Option<String>,
 }
 
 /// The requests for one name that failed or bypassed the swarm for the same reason.
@@ -111,6 +122,7 @@ impl NodeActivity {
     fn shorten_lists(&mut self) -> bool {
         let lengths = [
             self.pulls.len(),
+            self.unpacks.len(),
             self.misses.len(),
             self.challenges.len(),
             self.outages.sources_down.len(),
@@ -121,6 +133,7 @@ impl NodeActivity {
         let longest = lengths.into_iter().max().unwrap_or(0);
         let kept = longest / 2;
         self.pulls.truncate(kept);
+        self.unpacks.truncate(kept);
         self.misses.truncate(kept);
         self.challenges.truncate(kept);
         self.outages.sources_down.truncate(kept);
@@ -143,6 +156,7 @@ impl AdminState {
         problems.retain(|check| SHARING_CHECKS.contains(&check.name.as_str()));
         let mut activity = NodeActivity {
             pulls: PullSummary::group_by_image_or_model(&running, &ended),
+            unpacks: select_unpacks(query, self.images.unpacker().recent_pulls()),
             misses: select_misses(query, &misses.records()),
             challenges: select_challenges(query, misses.challenges.unanswered()),
             outages: select_outages(query, OutagesView::from_log(&self.metrics.outages)),
@@ -171,6 +185,17 @@ impl AdminState {
 fn select_pulls(query: &WhyQuery<'_>, mut pulls: Vec<DownloadSummary>) -> Vec<DownloadSummary> {
     pulls.retain(|pull| query.matches_task_or_name(&pull.task, &pull.name));
     pulls
+}
+
+fn select_unpacks(query: &WhyQuery<'_>, pulls: Vec<(String, Option<String>)>) -> Vec<PullUnpack> {
+    let selected = pulls
+        .into_iter()
+        .filter(|(name, _)| query.matches_name(name));
+    let to_unpack = |(name, left_to_containerd)| PullUnpack {
+        name,
+        left_to_containerd,
+    };
+    selected.map(to_unpack).collect()
 }
 
 fn select_misses(query: &WhyQuery<'_>, records: &[MissRecord]) -> Vec<Miss> {

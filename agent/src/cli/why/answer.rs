@@ -124,6 +124,7 @@ impl<'a> WhyReport<'a> {
             self.describe_pulls()
                 .map(|pulls| pulls + &retry_sentence.unwrap_or_default()),
         );
+        lines.extend(self.describe_unpacks());
         lines.extend(below_pulls.into_iter().map(describe));
         if !self.pulls_outside_rollout.is_empty() {
             let pulls = count_with_noun(self.pulls_outside_rollout.len() as u64, "pull");
@@ -296,6 +297,31 @@ impl<'a> WhyReport<'a> {
             text += &format!(" It used {} because {reason}.", slowest.upstream);
         }
         Some(text)
+    }
+
+    /// Says who has unpacked the image in each node's latest pull.
+    fn describe_unpacks(&self) -> impl Iterator<Item = String> {
+        let mut nodes_by_reason = BTreeMap::<Option<&str>, BTreeSet<&str>>::new();
+        for node in &self.view.nodes {
+            if let Some(latest) = node.unpacks.first() {
+                let reason = latest.left_to_containerd.as_deref();
+                nodes_by_reason
+                    .entry(reason)
+                    .or_default()
+                    .insert(&node.name);
+            }
+        }
+        let describe = |(reason, nodes): (Option<&str>, BTreeSet<&str>)| {
+            let nodes = abbreviated_list(&nodes);
+            match reason {
+                None => format!("On {nodes}, it was extracted while it downloaded."),
+                Some(reason) => format!("On {nodes}, containerd unpacked it itself: {reason}."),
+            }
+        };
+        nodes_by_reason
+            .into_iter()
+            .take(INCIDENTS_MAX)
+            .map(describe)
     }
 
     /// Returns a sentence to add to the statement about the pulls, if `incident` is a failure that

@@ -1,4 +1,4 @@
-//! The gRPC calls with which the agent unpacks layers in containerd's namespace for Kubernetes. The
+//! The gRPC calls with which the extractor unpacks layers in containerd's namespace for Kubernetes. The
 //! messages have only those fields of containerd's API that are needed here.
 //!
 //! A `Digest` that names a snapshot is the OCI chain ID of the layers in it.
@@ -16,11 +16,11 @@ use prost::Message;
 use tokio::sync::mpsc;
 
 use super::grpc::Channel;
-use super::types::{DescriptorMessage, Timestamp};
+use super::types::Timestamp;
 
 const NAMESPACE: &str = "k8s.io";
 
-/// The one snapshotter that the agent writes to.
+/// The one snapshotter that the extractor writes to.
 pub(crate) const SNAPSHOTTER: &str = "overlayfs";
 
 /// The label with a lease's expiry. After that time, containerd's garbage collector ignores the
@@ -28,7 +28,7 @@ pub(crate) const SNAPSHOTTER: &str = "overlayfs";
 const EXPIRE_LABEL: &str = "containerd.io/gc.expire";
 
 /// The most bytes of a blob in one message. containerd accepts 16 MiB.
-const WRITE_BYTES_MAX: usize = 1 << 20;
+pub(crate) const WRITE_BYTES_MAX: usize = 1 << 20;
 
 /// `WRITE` and `COMMIT` are values of containerd's `WriteAction`. A request with the default
 /// action, 0, only opens the writer.
@@ -41,6 +41,14 @@ const COMMIT: i32 = 2;
 pub(crate) struct ContainerdLease {
     pub(crate) id: String,
     pub(crate) created_at: SystemTime,
+}
+
+/// The folders of a prepared snapshot.
+pub(crate) struct SnapshotFolders {
+    /// The empty folder for its files.
+    pub(crate) own: PathBuf,
+    /// Those of its parent and further ancestors, from the nearest down.
+    pub(crate) lower: Vec<PathBuf>,
 }
 
 /// A connection to containerd.
@@ -97,19 +105,22 @@ impl RuntimeClient {
         Ok(list.leases.into_iter().filter_map(convert).collect())
     }
 
-    /// Creates a lease, and returns a client that works under it. The lease protects everything
-    /// that this client creates.
-    pub(crate) async fn create_lease(&self, id: String, until: SystemTime) -> io::Result<Self> {
+    pub(crate) async fn create_lease(&self, id: &str, until: SystemTime) -> io::Result<()> {
         let until = humantime::format_rfc3339_seconds(until).to_string();
         let request = LeaseMessage {
-            id: id.clone(),
+            id: id.to_owned(),
             created_at: None,
             labels: [(EXPIRE_LABEL.to_owned(), until)].into(),
         };
-        self.call::<()>("leases.v1.Leases/Create", request).await?;
+        self.call("leases.v1.Leases/Create", request).await
+    }
+
+    /// Returns a client whose new blobs and snapshots the lease protects. It can create none while
+    /// the lease does not exist.
+    pub(crate) fn under_lease(&self, id: &str) -> Self {
         let mut channel = self.channel.clone();
-        channel.containerd_lease_id = Some(id);
-        Ok(Self { channel })
+        channel.containerd_lease_id = Some(id.to_owned());
+        Self { channel }
     }
 
     /// Deletes a lease, and waits until the garbage collector has freed the space.
@@ -119,19 +130,44 @@ impl RuntimeClient {
         false_on_error_kind(deleted, ErrorKind::NotFound).map(drop)
     }
 
-    /// Adds a blob and a snapshot to this client's lease. Neither has to exist yet.
-    pub(crate) async fn add_to_lease(&self, blob: Digest, snapshot: Digest) -> io::Result<()> {
-        let snapshot_kind = format!("snapshots/{SNAPSHOTTER}");
-        for (id, kind) in [(blob, "content".to_owned()), (snapshot, snapshot_kind)] {
-            let id = id.to_string();
-            let request = AddResourceRequest {
-                lease: self.channel.containerd_lease_id.clone().unwrap_or_default(),
-                resource: Some(ResourceMessage { id, kind }),
-            };
-            self.call::<()>("leases.v1.Leases/AddResource", request)
-                .await?;
-        }
-        Ok(())
+    /// Adds a blob to this client's lease. It need not exist yet.
+    pub(crate) async fn lease_blob(&self, digest: Digest) -> io::Result<()> {
+        self.add_to_lease("content".to_owned(), digest).await
+    }
+
+    /// Adds a snapshot, and so its ancestors, to this client's lease. It need not exist yet.
+    pub(crate) async fn lease_snapshot(&self, name: Digest) -> io::Result<()> {
+        let kind = format!("snapshots/{SNAPSHOTTER}");
+        self.add_to_lease(kind, name).await
+    }
+
+    async fn add_to_lease(&self, kind: String, id: Digest) -> io::Result<()> {
+        let id = id.to_string();
+        let request = AddResourceRequest {
+            lease: self.channel.containerd_lease_id.clone().unwrap_or_default(),
+            resource: Some(ResourceMessage { id, kind }),
+        };
+        self.call("leases.v1.Leases/AddResource", request).await
+    }
+
+    /// Returns whether a pull waits for this configuration. It opens a writer before it asks:
+    /// <https://github.com/containerd/containerd/blob/v2.2.1/core/remotes/handlers.go>
+    pub(crate) async fn is_fetching_config(&self, digest: Digest) -> io::Result<bool> {
+        let text = format!("config-{digest}");
+        let status = self.call("content.v1.Content/Status", TextMessage { text });
+        false_on_error_kind(status.await, ErrorKind::NotFound)
+    }
+
+    /// Returns the blobs that the labels of a stored manifest keep from the garbage collector.
+    pub(crate) async fn blobs_kept_by(&self, manifest: Digest) -> io::Result<BTreeSet<Digest>> {
+        let text = format!("digest=={manifest}");
+        let method = "content.v1.Content/List";
+        let list: BlobList = self.call(method, TextMessage { text }).await?;
+        let labels = list.blobs.into_iter().flat_map(|blob| blob.labels);
+        let references = labels.filter(|(key, _)| key.starts_with("containerd.io/gc.ref.content"));
+        Ok(references
+            .filter_map(|(_, blob)| blob.parse().ok())
+            .collect())
     }
 
     pub(crate) async fn has_blob(&self, digest: Digest) -> io::Result<bool> {
@@ -141,7 +177,7 @@ impl RuntimeClient {
     }
 
     /// Writes a blob to containerd's content store, under this client's lease (see
-    /// [`Self::create_lease`]). containerd refuses the blob unless it has this digest and length.
+    /// [`Self::under_lease`]). containerd refuses the blob unless it has this digest and length.
     pub(crate) async fn write_blob(
         &self,
         digest: Digest,
@@ -216,33 +252,21 @@ impl RuntimeClient {
         Ok(list.blobs.iter().filter_map(top_snapshot).collect())
     }
 
-    /// Extracts the layer with this `digest` from containerd's content store into a new snapshot on
-    /// top of `parent`. The snapshot has the temporary name `key`, under which no pull can find it.
-    /// Returns the digest and the length of the uncompressed archive that containerd has read. The
-    /// returned digest is the layer's OCI diff ID.
-    pub(crate) async fn extract_layer(
+    /// Creates an empty snapshot on top of `parent`. It has the temporary name `key`, under which no
+    /// pull can find it.
+    pub(crate) async fn prepare_snapshot(
         &self,
         key: &str,
         parent: Option<Digest>,
-        media_type: &str,
-        digest: Digest,
-        size: u64,
-    ) -> io::Result<(String, u64)> {
+    ) -> io::Result<SnapshotFolders> {
         let parent = parent.map(|parent| parent.to_string()).unwrap_or_default();
         let request = SnapshotRequest::new(key, &parent);
         let prepared: MountList = self.call("snapshots.v1.Snapshots/Prepare", request).await?;
-        let request = ApplyRequest {
-            diff: Some(DescriptorMessage {
-                media_type: media_type.to_owned(),
-                digest: digest.to_string(),
-                size,
-            }),
-            mounts: prepared.mounts,
-            sync_fs: true,
+        let folders = match &prepared.mounts[..] {
+            [mount] => mount.folders(),
+            _ => None,
         };
-        let response: ApplyResponse = self.call("diff.v1.Diff/Apply", request).await?;
-        let applied = response.applied.unwrap_or_default();
-        Ok((applied.digest, applied.size))
+        folders.ok_or_else(|| io::Error::other("its snapshots have an unusual kind of mount"))
     }
 
     /// Commits the snapshot `key` under its final name. It is no error if containerd's own pull has
@@ -395,29 +419,41 @@ impl SnapshotRequest {
     }
 }
 
-/// The response to `Prepare`. Its mounts are not decoded, so that `ApplyRequest` sends them back to
-/// containerd with all their fields.
+/// The response to `Prepare`.
 #[derive(Message)]
 struct MountList {
-    #[prost(bytes = "vec", repeated, tag = "1")]
-    mounts: Vec<Vec<u8>>,
+    #[prost(message, repeated, tag = "1")]
+    mounts: Vec<MountMessage>,
 }
 
 #[derive(Message)]
-struct ApplyRequest {
-    /// The layer to extract.
-    #[prost(message, optional, tag = "1")]
-    diff: Option<DescriptorMessage>,
-    #[prost(bytes = "vec", repeated, tag = "2")]
-    mounts: Vec<Vec<u8>>,
-    /// Makes containerd flush the extracted files. Otherwise a power failure can leave a committed
-    /// snapshot with empty files.
-    #[prost(bool, tag = "4")]
-    sync_fs: bool,
+struct MountMessage {
+    #[prost(string, tag = "1")]
+    kind: String,
+    #[prost(string, tag = "2")]
+    source: String,
+    #[prost(string, repeated, tag = "4")]
+    options: Vec<String>,
 }
 
-#[derive(Message)]
-struct ApplyResponse {
-    #[prost(message, optional, tag = "1")]
-    applied: Option<DescriptorMessage>,
+impl MountMessage {
+    fn folders(&self) -> Option<SnapshotFolders> {
+        let option = |name| {
+            let mut options = self.options.iter();
+            options.find_map(|option| option.strip_prefix(name))
+        };
+        match &*self.kind {
+            // A snapshot without a parent.
+            "bind" => Some(SnapshotFolders {
+                own: PathBuf::from(&self.source),
+                lower: Vec::new(),
+            }),
+            // With `userxattr`, overlayfs marks opaque folders in another way.
+            "overlay" if option("userxattr").is_none() => Some(SnapshotFolders {
+                own: option("upperdir=")?.into(),
+                lower: option("lowerdir=")?.split(':').map(PathBuf::from).collect(),
+            }),
+            _ => None,
+        }
+    }
 }

@@ -1,15 +1,10 @@
-//! Tells from containerd's leases whether containerd is pulling an image, and which of the agent's
-//! own leases are no longer needed. These leases protect snapshots and layers from containerd's
-//! garbage collection, and have nothing to do with a home's leases. In this file, a *pull* is
-//! containerd's pull of a whole image.
+//! Tells from containerd's leases whether containerd is pulling an image, and which of the
+//! extractor's own leases are no longer needed. These leases protect snapshots and layers from
+//! containerd's garbage collection, and have nothing to do with a home's leases.
 //!
-//! An *image lease* protects a whole image's snapshots and layers until containerd pulls that
-//! image, at most for the time in the setting `unpack.ttl`. A *job* is the unpacking of one image.
-//! containerd's pulls can interrupt a job, which then makes another attempt. The running job has a
-//! *work lease* for its snapshots and layers, and each attempt has one more for its unfinished
-//! writes. An image is identified by the chain ID of its *top snapshot*, the snapshot of its last
-//! layer. The agent keeps no state beyond the leases and their names, so a restart of the agent
-//! loses nothing.
+//! A running job has a *pull lease* if containerd waits for it, and otherwise a *work lease*. An
+//! *image lease* protects an image that was unpacked ahead until its pull, at most for `unpack.ttl`.
+//! The image is identified by the chain ID of its *top snapshot*, that of its last layer.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, SystemTime};
@@ -20,10 +15,7 @@ use crate::containerd::ContainerdLease;
 
 const IMAGE_PREFIX: &str = "darter-image-";
 const WORK_PREFIX: &str = "darter-work-";
-
-/// The agent interrupts a job for another program's lease only once that lease is this old. A lease
-/// that ends sooner comes from a pull with nothing to unpack, or from the creation of a container.
-const PULL_AGE_MIN: Duration = Duration::from_millis(400);
+const PULL_PREFIX: &str = "darter-pull-";
 
 /// A lease of this age or more does not count as a pull. It may be the lease of a killed pull,
 /// which containerd deletes only after a day.
@@ -46,26 +38,27 @@ impl LeaseView {
         Self { leases, now }
     }
 
-    /// Returns the ID of the lease to delete next: first work leases, then the leases of images
-    /// that containerd has pulled, then the oldest image lease. The oldest image lease is returned
+    /// Returns the ID of the lease to delete next: first those of jobs, then those of images that
+    /// containerd has pulled, then the oldest image lease. The oldest image lease is returned
     /// only if it has outlived `ttl`, or the disk is full, or there are more than `IMAGES_MAX`
-    /// image leases. Any work lease may be returned, so the caller must make sure that no job is
-    /// running.
+    /// image leases. The view must lack the leases of running jobs.
     ///
     /// The disk counts as *full* if it has less free space than `unpack.min_free`, or less than
     /// `space::INODES_FREE_PERCENT_MIN` percent of its inodes are free.
     ///
     /// With containerd 1.6, deleting a lease can make a running pull fail. So while a pull may be
-    /// running, a lease is returned only if the disk is full.
+    /// running, a lease is returned only if the disk is full, and never a pull lease.
     pub(super) fn next_to_delete(
         &self,
         ttl: Duration,
         pulled_top_snapshots: &BTreeSet<Digest>,
         is_disk_full: bool,
     ) -> Option<String> {
-        if !is_disk_full && self.may_be_pulling() {
-            return None;
-        }
+        let of_pulls = match self.may_be_pulling() {
+            false => self.ids_with_prefix(PULL_PREFIX, Duration::ZERO),
+            true if is_disk_full => Vec::new(),
+            true => return None,
+        };
         let ignores_ttl = is_disk_full || self.image_lease_ids(Duration::ZERO).len() > IMAGES_MAX;
         let expired = self.image_lease_ids(if ignores_ttl { Duration::ZERO } else { ttl });
         let of_pulled_images = pulled_top_snapshots
@@ -73,28 +66,18 @@ impl LeaseView {
             .flat_map(|top| self.lease_ids_of_image(*top));
         let work = self.ids_with_prefix(WORK_PREFIX, Duration::ZERO);
         work.into_iter()
+            .chain(of_pulls)
             .chain(of_pulled_images)
             .chain(expired)
             .next()
     }
 
-    /// Returns whether a pull may be running, even one that has only just begun.
-    fn may_be_pulling(&self) -> bool {
-        self.has_pull(Duration::ZERO)
-    }
-
-    /// Returns whether a pull has been running for at least `PULL_AGE_MIN`. A job could slow such a
-    /// pull down.
-    pub(super) fn is_runtime_pulling(&self) -> bool {
-        self.has_pull(PULL_AGE_MIN)
-    }
-
-    /// Returns whether another program has had a lease for at least `age_min`, but for less than
-    /// `PULL_AGE_MAX`. Such a lease counts as a pull.
-    fn has_pull(&self, age_min: Duration) -> bool {
+    /// Returns whether another program has a lease that is younger than `PULL_AGE_MAX`.
+    pub(super) fn may_be_pulling(&self) -> bool {
         self.leases.iter().any(|lease| {
-            let is_own = lease.id.starts_with(IMAGE_PREFIX) || lease.id.starts_with(WORK_PREFIX);
-            !is_own && (age_min..PULL_AGE_MAX).contains(&self.age(lease))
+            let prefixes = [IMAGE_PREFIX, WORK_PREFIX, PULL_PREFIX];
+            let is_own = prefixes.iter().any(|prefix| lease.id.starts_with(prefix));
+            !is_own && self.age(lease) < PULL_AGE_MAX
         })
     }
 
@@ -129,6 +112,10 @@ pub(super) fn new_work_lease_id() -> String {
     WORK_PREFIX.to_owned() + &unique_suffix()
 }
 
+pub(super) fn new_pull_lease_id() -> String {
+    PULL_PREFIX.to_owned() + &unique_suffix()
+}
+
 fn image_prefix(chain_id: Digest) -> String {
     format!("{IMAGE_PREFIX}{:.32}-", chain_id.hex())
 }
@@ -155,20 +142,14 @@ mod tests {
     fn only_a_recent_lease_of_another_program_is_a_pull() {
         let image = new_image_lease_id(Digest::Sha256([1; 32]));
         let work = new_work_lease_id();
-        // `expected` has the results of `may_be_pulling` and `is_runtime_pulling`.
         for (id, age_ms, expected) in [
-            ("123-abcd", 10, (true, false)),
-            ("123-abcd", 1000, (true, true)),
-            ("123-abcd", 3_600_000, (false, false)),
-            (&image, 1000, (false, false)),
-            (&work, 1000, (false, false)),
+            ("123-abcd", 10, true),
+            ("123-abcd", 3_600_000, false),
+            (&image, 1000, false),
+            (&work, 1000, false),
+            (&new_pull_lease_id(), 1000, false),
         ] {
-            let view = view(&[(id, age_ms)]);
-            assert_eq!(
-                (view.may_be_pulling(), view.is_runtime_pulling()),
-                expected,
-                "{id}"
-            );
+            assert_eq!(view(&[(id, age_ms)]).may_be_pulling(), expected, "{id}");
         }
     }
 
@@ -181,6 +162,8 @@ mod tests {
         let new = (&*new, 1000);
         let old = (&*old, 5000);
         let work = (&*work, 10);
+        let of_pull = new_pull_lease_id();
+        let of_pull = (&*of_pull, 10);
         let pull = ("pull", 10);
         let killed_pull = ("killed-pull", 3_600_000);
         for (leases, ttl_seconds, pulled_chain_id, is_disk_full, next_deleted) in [
@@ -191,6 +174,8 @@ mod tests {
             (vec![new, old, work, pull], 2, None, false, None),
             (vec![new, old, work, pull], 9, None, true, Some(work)),
             (vec![new, old, pull], 9, None, true, Some(old)),
+            (vec![of_pull, pull], 9, None, true, None),
+            (vec![of_pull], 9, None, false, Some(of_pull)),
             (vec![pull, killed_pull], 0, None, true, None),
             (vec![new; IMAGES_MAX], 9, None, false, None),
             (vec![new; IMAGES_MAX + 1], 9, None, false, Some(new)),
