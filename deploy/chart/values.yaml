@@ -66,8 +66,8 @@ credentialProvider: null
 startupTaint: ""                # startup-taint.cluster-autoscaler.kubernetes.io/darter
 
 # The path of containerd's blobs, mounted read-only. The agents serve layers from there and write no
-# second copy. With `containerd` or runtimeSocket, it defaults to the usual path of that kind of
-# containerd; for true, /var/lib/containerd/io.containerd.content.v1.content/blobs. none mounts nothing.
+# second copy. With `containerd`, runtimeSocket or unpack, it defaults to the usual path of that kind
+# of containerd; for true, /var/lib/containerd/io.containerd.content.v1.content/blobs. none mounts nothing.
 runtimeBlobs: ""
 
 # The path of containerd's socket, usually /run/containerd/containerd.sock. The agents list images
@@ -76,9 +76,12 @@ runtimeBlobs: ""
 runtimeSocket: ""
 runtimeSocketGroup: 0           # the group of that socket; 412 on GKE
 
-# Lets the agents unpack images into containerd before their pods start, for `darter preheat
-# --unpack` and config.repositories with unpack. Needs runtimeSocket. Read docs/unpack.md first.
+# Extracts images while containerd pulls them, or ahead of that. Adds the DaemonSet darter-extractor,
+# which runs as root with containerd's socket, and without a network or a secret. It follows
+# `containerd`, runtimeBlobs and runtimeSocket to find containerd. Read docs/unpack.md first.
 unpack: false
+extractorResources:             # a limit on memory or CPU would slow pulls down
+  requests: {cpu: 100m, memory: 64Mi}
 
 # Creates a Service that routes each pod to its own node's agent, for use as
 # HF_ENDPOINT=http://darter-models.NAMESPACE/hf. Opens port 65003 on the nodes. That port serves
@@ -142,7 +145,7 @@ resources:                      # also for seeds
   limits: {memory: 2Gi}         # 1.2 GiB are for cache.write_buffer; a CPU limit would slow pulls down
 # The chart creates the class darter. Its pods get the next free room on a node, and evict no other
 # pod. A class that preempts, such as system-node-critical, gets an agent onto a full node at once.
-# Seeds, and pods that start beside the old one, do not take another class.
+# Seeds, extractors, and pods that start beside the old one, do not take another class.
 priorityClassName: darter
 nodeSelector: {kubernetes.io/os: linux}
 tolerations: [{operator: Exists}]

@@ -1,6 +1,7 @@
 //! Checks that the Helm chart matches the kustomizations, by rendering both and comparing the
 //! objects, and that neither grants more rights to nodes than it needs.
 
+mod extractor;
 mod hold;
 mod provider;
 mod render;
@@ -96,6 +97,7 @@ pub(crate) fn check(helm: &str, rendered: &BTreeMap<&str, String>) -> Result<Vec
     reuse_released_values(helm, &chart)?;
     refuse_older_values(helm, &chart)?;
     give_crio_ports(helm, &chart)?;
+    extractor::check(helm, &chart)?;
     provider::check(helm, &chart)?;
     rollout::check(helm, &chart)?;
     let mut all = vec![(OLDEST, published(helm)?), hold::check(helm, &chart)?];
@@ -339,7 +341,8 @@ fn reuse_released_values(helm: &str, chart: &Path) -> Result<()> {
         let all = [&UPGRADED[..], &added].concat();
         let empty = ["models=true", "config.endpoints=null"];
         let provider = ["credentialProvider=eks"];
-        for values in [&[][..], &UPGRADED, &all, &empty, &provider] {
+        let unpack = ["runtimeSocket=/run/a/containerd.sock", "unpack=true"];
+        for values in [&[][..], &UPGRADED, &all, &empty, &provider, &unpack] {
             let [today, reused] =
                 [chart, &copy].map(|it| objects(&render(helm, it, OLDEST, values)?));
             if let Some(difference) = difference("", &today?, &reused?) {

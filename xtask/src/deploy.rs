@@ -29,6 +29,10 @@ const RENDERED: [&str; 7] = [
 /// supports.
 const KUBERNETES: [u8; 3] = [chart::OLDEST, 31, 37];
 
+/// The services, each with the limit on its exposure in tenths. systemd's score runs from 0 (locked
+/// down) to 10 (its defaults). The extractor needs root and seven capabilities.
+const SERVICES: [(&str, u8); 2] = [("darter.service", 20), ("darter-extractor.service", 30)];
+
 /// A dummy secret of 32 zero bytes for the secret overlay. It never leaves the build.
 const PLACEHOLDER: &str = "AAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA=\n";
 
@@ -128,16 +132,18 @@ fn units(work: &Path) -> Result<()> {
     copy_folder(&root()?.join("deploy/systemd"), &copy)?;
     let docker = "[Unit]\nDescription=docker\n[Service]\nExecStart=/bin/true\n";
     fs::write(copy.join("docker.service"), docker)?;
-    let service = copy.join("darter.service");
-    let text = fs::read_to_string(&service)?;
-    fs::write(&service, text.replace("/usr/bin/darter", "/bin/true"))?;
-    let units =
-        ["darter.service", "darter-proxy.socket", "docker.service"].map(|unit| copy.join(unit));
+    let services = SERVICES.map(|(name, _)| copy.join(name));
+    for service in &services {
+        let text = fs::read_to_string(service)?;
+        fs::write(service, text.replace("/usr/bin/darter", "/bin/true"))?;
+    }
+    let others = ["darter-proxy.socket", "docker.service"].map(|unit| copy.join(unit));
     let mut verify = Command::new("systemd-analyze");
     // Without this, systemd also reports problems in the machine's own units.
     verify
         .args(["verify", "--recursive-errors=no"])
-        .args(&units)
+        .args(services)
+        .args(others)
         .env("SYSTEMD_UNIT_PATH", format!("{}:", copy.display()));
     let result = verify.output().context("cannot run systemd-analyze")?;
     let told = String::from_utf8_lossy(&result.stderr);
@@ -145,15 +151,15 @@ fn units(work: &Path) -> Result<()> {
     if !result.status.success() || told.contains(&*copy.to_string_lossy()) {
         bail!("systemd-analyze verify: {}\n{told}", result.status);
     }
-    // The score runs from 0 (locked down) to 10 (default). The threshold is in tenths.
-    let mut security = Command::new("systemd-analyze");
-    security
-        .args(["security", "--offline=true", "--no-pager", "--threshold=20"])
-        .arg(&service);
-    println!(
-        "{}",
-        output(&mut security)?.lines().last().unwrap_or_default()
-    );
+    for (name, threshold) in SERVICES {
+        let mut security = Command::new("systemd-analyze");
+        security
+            .args(["security", "--offline=true", "--no-pager"])
+            .arg(format!("--threshold={threshold}"))
+            .arg(copy.join(name));
+        let report = output(&mut security)?;
+        println!("{}", report.lines().last().unwrap_or_default());
+    }
     Ok(())
 }
 

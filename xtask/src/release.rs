@@ -113,6 +113,7 @@ fn archive(dist: &Path, triple: &str, program: &Path) -> Result<()> {
     for unit in [
         "darter.service",
         "darter-proxy.socket",
+        "darter-extractor.service",
         "darter.sysusers.conf",
     ] {
         fs::copy(

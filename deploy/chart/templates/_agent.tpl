@@ -60,13 +60,18 @@ end at 60999. */}}
 {{- toYaml (dict "listeners" $listeners) }}
 {{- end }}
 
+{{/* The usual root directory of the kind of containerd that the values name. */}}
+{{- define "darter.containerd.root" }}
+{{- $roots := dict "k3s" "/var/lib/rancher/k3s/agent/containerd" "rke2" "/var/lib/rancher/rke2/agent/containerd" "k0s" "/var/lib/k0s/containerd" "microk8s" "/var/snap/microk8s/common/var/lib/containerd" }}
+{{- get $roots (toString .Values.containerd) | default "/var/lib/containerd" }}
+{{- end }}
+
 {{/* The path of containerd's blobs, or nothing if the agents do not read them. */}}
 {{- define "darter.runtimeBlobs" }}
-{{- $roots := dict "k3s" "/var/lib/rancher/k3s/agent/containerd" "rke2" "/var/lib/rancher/rke2/agent/containerd" "k0s" "/var/lib/k0s/containerd" "microk8s" "/var/snap/microk8s/common/var/lib/containerd" }}
 {{- if .Values.runtimeBlobs }}
 {{- if ne .Values.runtimeBlobs "none" }}{{ .Values.runtimeBlobs }}{{ end }}
-{{- else if or .Values.runtimeSocket (and .Values.containerd (not (dig "cache" "runtime_blobs" "" .Values.config))) }}
-{{- get $roots (toString .Values.containerd) | default "/var/lib/containerd" }}/io.containerd.content.v1.content/blobs
+{{- else if or .Values.runtimeSocket (and (or .Values.containerd .Values.unpack) (not (dig "cache" "runtime_blobs" "" .Values.config))) }}
+{{- include "darter.containerd.root" . }}/io.containerd.content.v1.content/blobs
 {{- end }}
 {{- end }}
 

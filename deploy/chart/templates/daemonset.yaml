@@ -16,10 +16,6 @@
 {{- if and .Values.runtimeSocket (not $blobs) }}
 {{- fail "runtimeSocket needs containerd's blobs: remove runtimeBlobs: none" }}
 {{- end }}
-{{- if and .Values.unpack (not .Values.runtimeSocket) }}
-{{- fail "unpack needs runtimeSocket, usually /run/containerd/containerd.sock" }}
-{{- end }}
-{{- $snapshots := and .Values.unpack (print (dir (dir $blobs)) "/io.containerd.snapshotter.v1.overlayfs") }}
 {{- $surges := include "darter.surges" . }}
 {{- if .Values.config.credential_provider }}
 {{- fail "config.credential_provider is for hosts: in the chart, set credentialProvider" }}
@@ -241,9 +237,8 @@ spec:
             # The folder, since containerd makes its socket anew at each start. Mounts of containers below it must be able to go.
             - {name: runtime-socket, mountPath: {{ dir . | quote }}, readOnly: true, mountPropagation: HostToContainer}
             {{- end }}
-            {{- with $snapshots }}
-            # Only for the free space of its disk.
-            - {name: runtime-snapshots, mountPath: {{ . | quote }}, readOnly: true}
+            {{- if .Values.unpack }}
+            - {name: extractor, mountPath: /run/darter-extractor, readOnly: true}
             {{- end }}
             {{- if .Values.nodeCAs }}
             - {name: node-cas, mountPath: /etc/darter/node-cas.crt, readOnly: true}
@@ -276,9 +271,9 @@ spec:
         - name: runtime-socket
           hostPath: {path: {{ dir . | quote }}, type: DirectoryOrCreate}
         {{- end }}
-        {{- with $snapshots }}
-        - name: runtime-snapshots
-          hostPath: {path: {{ . | quote }}, type: DirectoryOrCreate}
+        {{- if .Values.unpack }}
+        - name: extractor
+          hostPath: {path: /run/darter-extractor, type: DirectoryOrCreate}
         {{- end }}
         {{- with .Values.nodeCAs }}
         - name: node-cas

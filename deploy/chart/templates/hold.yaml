@@ -4,8 +4,8 @@
 {{- end }}
 {{- $condition := " *W( *!?= *W| +(not)?in *[(] *W( *, *W)* *[)]) *" | replace "W" "[A-Za-z0-9_./-]+" }}
 {{- range $name, $entry := .Values.hold }}
-{{- if and ($entry).unpack (not $.Values.unpack) (not (dig "unpack" "enabled" false $.Values.config)) }}
-{{- fail (printf "hold.%s.unpack needs the values unpack and runtimeSocket" $name) }}
+{{- if and ($entry).unpack (not $.Values.unpack) }}
+{{- fail (printf "hold.%s.unpack needs the value unpack" $name) }}
 {{- end }}
 {{- if and (or ($entry).namespaces ($entry).folder) (not (contains "://" (toString ($entry).source))) }}
 {{- fail (printf "hold.%s: an image cannot be a folder, and a model begins with hf://" $name) }}

@@ -1,4 +1,4 @@
-{{- if or .Values.seeds (eq (include "darter.priorityClass" .) "darter") }}
+{{- if or .Values.seeds .Values.unpack (eq (include "darter.priorityClass" .) "darter") }}
 apiVersion: scheduling.k8s.io/v1
 kind: PriorityClass
 metadata:
