@@ -4,25 +4,14 @@
 //! sha2 has half the speed of a SHA-256 in assembly, so such x86 processors use the module `avx2`
 //! instead. `multiversion` compiles each function once per listed target, and runs the first
 //! variant that the processor supports.
+//!
+//! A build that enables AVX2 globally always uses sha2. In such a build every variant would match
+//! `x86_64+avx2`, including those that lack BMI1 and BMI2, which the module `avx2` also needs.
 
 use multiversion::multiversion;
 use sha2::block_api::compress256;
 
 use crate::{Block, LANES, State};
-
-/// Expands to `with_avx2`, a call into the module `avx2`, in a function's variant for AVX2. In all
-/// other variants it expands to `with_sha2`, which does the same work with the crate sha2.
-///
-/// A build that enables AVX2 globally always uses `with_sha2`. In such a build every variant would
-/// match `x86_64+avx2`, including those that lack BMI1 and BMI2, which `with_avx2` also needs.
-macro_rules! avx2_or_sha2 {
-    ($with_avx2:expr, $with_sha2:expr) => {
-        #[cfg(not(target_feature = "avx2"))]
-        multiversion::target::match_target! { "x86_64+avx2" => $with_avx2, _ => $with_sha2, };
-        #[cfg(target_feature = "avx2")]
-        $with_sha2
-    };
-}
 
 /// Returns whether this crate hashes about as fast on this processor as the SHA-256 of aws-lc,
 /// which is written in assembly. To use midstates, an agent must hash with this crate. So where
@@ -44,20 +33,27 @@ pub fn is_fast_on_this_cpu() -> bool {
 /// Hashes `blocks` in order.
 #[multiversion(targets("x86_64+sha", "x86_64+avx2+bmi1+bmi2"))]
 pub(crate) fn compress(state: &mut State, blocks: &[Block]) {
-    avx2_or_sha2!(
-        crate::avx2::compress(state, blocks),
-        compress256(state, blocks)
-    );
+    #[cfg(not(target_feature = "avx2"))]
+    multiversion::target::match_target! {
+        "x86_64+avx2" => crate::avx2::compress(state, blocks),
+        _ => compress256(state, blocks),
+    };
+    #[cfg(target_feature = "avx2")]
+    compress256(state, blocks);
 }
 
 /// Splits `blocks` into `LANES` (eight) equal slices, and hashes each slice into one of `states`.
 /// If the blocks do not divide evenly, those left over at the end are not hashed.
-#[multiversion(targets("x86_64+sha", "x86_64+avx2+bmi1+bmi2"))]
+#[multiversion(targets("x86_64+sha+ssse3", "x86_64+avx2+bmi1+bmi2"))]
 pub(crate) fn compress_lanes(states: &mut [State; LANES], blocks: &[Block]) {
-    avx2_or_sha2!(
-        crate::avx2::compress_lanes(states, blocks),
-        compress_lanes_serially(states, blocks)
-    );
+    #[cfg(not(target_feature = "avx2"))]
+    multiversion::target::match_target! {
+        "x86_64+sha+ssse3" => crate::sha_ni::compress_lanes(states, blocks),
+        "x86_64+avx2" => crate::avx2::compress_lanes(states, blocks),
+        _ => compress_lanes_serially(states, blocks),
+    };
+    #[cfg(target_feature = "avx2")]
+    compress_lanes_serially(states, blocks);
 }
 
 /// Does the work of `compress_lanes` one slice at a time.

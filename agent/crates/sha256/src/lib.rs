@@ -16,6 +16,8 @@
 #[cfg(all(target_arch = "x86_64", not(target_feature = "avx2")))]
 mod avx2;
 mod compress;
+#[cfg(all(target_arch = "x86_64", not(target_feature = "avx2")))]
+mod sha_ni;
 #[cfg(test)]
 mod tests;
 
