@@ -83,6 +83,13 @@ pub(crate) fn is_signature_parameter<'a>(
         .any(|scheme| scheme.signature_parameters.contains(&name.as_str()))
 }
 
+/// Returns whether a query has the signature of a known store.
+pub(crate) fn is_signed(query: &str) -> bool {
+    let names = query.split('&').filter_map(|pair| pair.split('=').next());
+    let is_signature = |name| is_signature_parameter(names.clone(), name);
+    names.clone().any(is_signature)
+}
+
 /// Returns whether a query has a signature of S3 or Google Cloud Storage. Those cover the method, so
 /// the store would refuse a HEAD.
 pub(crate) fn is_signed_for_one_method(query: &str) -> bool {

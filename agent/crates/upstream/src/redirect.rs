@@ -291,6 +291,38 @@ impl Upstream {
         .await
     }
 
+    /// Sends a HEAD like [`Self::request_following_redirects`]. Returns `None` instead of following
+    /// the upstream's redirect to another server, if `is_enough` accepts its URL.
+    pub async fn head_unless_redirected(
+        &self,
+        request: &UpstreamRequest,
+        is_enough: impl Fn(&Uri) -> bool,
+    ) -> Result<Option<FollowedResponse>, UpstreamError> {
+        let purpose = Purpose::DownloadOrAccessCheck;
+        let method = &Method::HEAD;
+        let mut headers = headers::for_blob(&request.headers);
+        let hop = self.first_hop(&request.sent_url(), &request.auth)?;
+        let sent = self.send_read(purpose, &hop.target, method, &headers, &hop.auth);
+        let response = sent.await?;
+        if !is_redirect(response.status()) {
+            return Ok(Some(FollowedResponse {
+                response,
+                by_requested_server: true,
+                url: hop.target.uri.clone(),
+                last_url_on_requested_server: hop.target.uri.clone(),
+                target: hop.target,
+            }));
+        }
+        let allows_plain_http = request.may_redirect_to_plain_http();
+        let hop = self.next_hop(hop, response.headers(), allows_plain_http, &mut headers)?;
+        if !hop.by_requested_server && is_enough(&hop.target.uri) {
+            return Ok(None);
+        }
+        self.follow_redirects(purpose, allows_plain_http, method, hop, headers)
+            .await
+            .map(Some)
+    }
+
     /// Requests any file with exactly these headers. Redirects are handled as in
     /// [`Self::request_following_redirects`], but may lead from HTTPS to plain HTTP only at a host
     /// that is configured for it.

@@ -12,7 +12,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use darter_common::headers::list_elements;
+use darter_common::registry::RegistryPath;
 use darter_store::verify::BlobHasher;
+use darter_tracker::Digest;
 use darter_upstream::{
     FollowedResponse, Upstream, UpstreamError, UpstreamRequest, has_content_encoding,
     retain_headers, strip_hop_by_hop,
@@ -22,15 +24,17 @@ use http::header::{
     ACCEPT_RANGES, CACHE_CONTROL, CONTENT_LOCATION, CONTENT_TYPE, ETAG, EXPIRES, HeaderMap,
     HeaderValue, LAST_MODIFIED, WARNING,
 };
-use http::{HeaderName, Method, StatusCode};
+use http::{HeaderName, Method, StatusCode, Uri};
 use http_body_util::BodyExt as _;
 use tokio::time::timeout;
 
 use super::destination;
 use super::headers::{
-    API_VERSION_HEADER, CONTENT_DIGEST_HEADER, is_html_or_xml, known_manifest_type,
+    API_VERSION_HEADER, CONTENT_DIGEST_HEADER, default_blob_headers, is_html_or_xml,
+    known_manifest_type,
 };
 use super::query::{AccessResult, RepositoryItem};
+use crate::signed::is_signed;
 
 /// The registry's headers that are passed on to clients. All others, including cookies, are
 /// dropped.
@@ -74,7 +78,27 @@ pub(super) async fn item(
     let begins_pull = item.is_manifest && !request.has_authorization();
     let is_conclusive =
         |head: &FollowedResponse| begins_pull && head.response.status() == StatusCode::UNAUTHORIZED;
-    let followed = match send_check(upstream, request, by_get, is_conclusive).await {
+    let checked = match listed_length.filter(|length| *length > 0 && !by_get) {
+        None => send_check(upstream, request, by_get, is_conclusive).await,
+        // The manifest has described the blob, so the registry's consent is all that is missing.
+        Some(length) => {
+            let is_its_storage = |url: &Uri| is_storage_of(url, &item.digest);
+            match upstream
+                .head_unless_redirected(request, is_its_storage)
+                .await
+            {
+                Ok(Some(head)) => {
+                    get_if_head_is_not_enough(upstream, request, head, |_| false).await
+                }
+                Ok(None) => {
+                    let headers = default_blob_headers(&item.digest);
+                    return AccessResult::Granted { length, headers };
+                }
+                Err(error) => Err(error),
+            }
+        }
+    };
+    let followed = match checked {
         Ok(followed) => followed,
         Err(error) => return result_of_error(error),
     };
@@ -122,6 +146,13 @@ pub(super) async fn item(
         Some(length @ 1..) => AccessResult::Granted { length, headers },
         _ => AccessResult::MustForward,
     }
+}
+
+/// Returns whether a registry's redirect hands out a blob: its target is signed, or is named by the
+/// digest. A sign-in page is neither, and another registry has yet to consent.
+fn is_storage_of(url: &Uri, digest: &Digest) -> bool {
+    let hands_out = url.path().contains(&digest.hex()) || url.query().is_some_and(is_signed);
+    hands_out && RegistryPath::parse(url.path()).is_none_or(|path| !path.is_blob_or_manifest())
 }
 
 /// Checks access to a file with its upstream. If the upstream redirects to a path without a query
@@ -180,12 +211,7 @@ pub(crate) async fn file(
 }
 
 /// With `by_get`, sends a GET of the first byte. Otherwise sends a HEAD, and follows it with that
-/// GET if the HEAD is not enough. A refusal of the HEAD is enough if `is_conclusive` says so.
-///
-/// A HEAD is not always enough:
-/// - Some registries do not support it, or redirect it to a URL that is signed for GET.
-/// - Its refusal has no body to explain the error to the client.
-/// - Some servers report the length only for range requests.
+/// GET if the HEAD is not enough.
 async fn send_check(
     upstream: &Upstream,
     request: &UpstreamRequest,
@@ -199,6 +225,19 @@ async fn send_check(
     let followed = upstream
         .request_following_redirects(&Method::HEAD, request, extra_headers)
         .await?;
+    get_if_head_is_not_enough(upstream, request, followed, is_conclusive).await
+}
+
+/// A refusal of the HEAD is enough if `is_conclusive` says so. A HEAD is not always enough:
+/// - Some registries do not support it, or redirect it to a URL that is signed for GET.
+/// - Its refusal has no body to explain the error to the client.
+/// - Some servers report the length only for range requests.
+async fn get_if_head_is_not_enough(
+    upstream: &Upstream,
+    request: &UpstreamRequest,
+    followed: FollowedResponse,
+    is_conclusive: impl Fn(&FollowedResponse) -> bool,
+) -> Result<FollowedResponse, UpstreamError> {
     let status = followed.response.status();
     // Do not retry when the upstream is rate limiting.
     let is_rate_limited = followed.by_requested_server && status == StatusCode::TOO_MANY_REQUESTS;
@@ -327,4 +366,24 @@ pub(super) fn forwarded_headers(headers: &HeaderMap) -> HeaderMap {
     // The agent serves ranges even if the registry does not.
     forwarded.insert(ACCEPT_RANGES, HeaderValue::from_static("bytes"));
     forwarded
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_redirect_to_the_blob_itself_is_a_consent() {
+        let digest = Digest::Sha256([7; 32]);
+        let hex = digest.hex();
+        for (target, expected) in [
+            (format!("/registry/v2/blobs/sha256/07/{hex}/data"), true),
+            ("/object?X-Amz-Date=1&X-Amz-Signature=2".to_owned(), true),
+            (format!("/sign-in?next=/v2/app/blobs/{digest}"), false),
+            (format!("/v2/mirror/app/blobs/{digest}"), false),
+        ] {
+            let url = format!("https://other.example{target}").parse().unwrap();
+            assert_eq!(is_storage_of(&url, &digest), expected, "{target}");
+        }
+    }
 }
