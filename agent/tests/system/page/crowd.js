@@ -25,7 +25,7 @@ function news() {
     const held = Math.min(8, told) * (PIECES / 8);
     const holders = rows.map((row, at) => ({ node: node(at), held, map: row.join("") }));
     const task = `sha256:${node(at).repeat(8)}`;
-    return { task, what: `team/app-${at}`, bytes: 2 ** 27, pieces: PIECES, ms: told * 500, from_source: 1, from_peers: 16, holders, error: null };
+    return { task, name: `team/app-${at}`, bytes: 2 ** 27, pieces: PIECES, ms: told * 500, from_source: 1, from_peers: 16, holders, error: null };
   });
   tell("live", pulls);
 }
