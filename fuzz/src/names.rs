@@ -15,7 +15,7 @@ pub(crate) fn check(input: &[u8]) {
     };
     if let Ok(digest) = text.parse::<Digest>() {
         assert_eq!(digest.to_string(), text);
-        let bytes = postcard::to_stdvec(&digest).unwrap();
+        let bytes = postcard::to_vec(&digest).unwrap();
         assert_eq!(postcard::from_bytes(&bytes), Ok(digest));
     }
     comes_back::<TaskId>(text);

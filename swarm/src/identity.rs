@@ -415,7 +415,7 @@ pub(crate) fn piece_message(
 fn event_message(event: &GossipEvent) -> Vec<u8> {
     let mut message = b"darter event v1\0".to_vec();
     // Encoding plain data into a `Vec` cannot fail.
-    message.extend(postcard::to_stdvec(event).unwrap_or_default());
+    message.extend(postcard::to_vec(event).unwrap_or_default());
     message
 }
 

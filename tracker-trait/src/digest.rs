@@ -201,7 +201,7 @@ mod tests {
             sha512[32..].copy_from_slice(&second);
             for digest in [Digest::Sha256(first), Digest::Sha512(sha512)] {
                 prop_assert_eq!(digest.to_string().parse::<Digest>().unwrap(), digest);
-                let bytes = postcard::to_stdvec(&digest).unwrap();
+                let bytes = postcard::to_vec(&digest).unwrap();
                 prop_assert_eq!(postcard::from_bytes::<Digest>(&bytes).unwrap(), digest);
             }
         }

@@ -436,7 +436,7 @@ mod tests {
     #[test]
     fn a_forged_bitmap_is_refused() {
         let full = Bitmap::full(65);
-        let bytes = postcard::to_stdvec(&full).unwrap();
+        let bytes = postcard::to_vec(&full).unwrap();
         assert_eq!(postcard::from_bytes::<Bitmap>(&bytes).unwrap(), full);
         for forged in [
             // 65 pieces need two words.
@@ -454,7 +454,7 @@ mod tests {
                 words: vec![],
             },
         ] {
-            let bytes = postcard::to_stdvec(&forged).unwrap();
+            let bytes = postcard::to_vec(&forged).unwrap();
             assert!(postcard::from_bytes::<Bitmap>(&bytes).is_err());
         }
     }

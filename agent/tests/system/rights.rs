@@ -606,6 +606,6 @@ impl Eavesdropper {
 /// Records a message in both its wire and its debug form.
 fn note(log: &Mutex<Vec<u8>>, message: &(impl Serialize + std::fmt::Debug)) {
     let mut log = log.lock().unwrap();
-    log.extend(postcard::to_allocvec(message).unwrap());
+    log.extend(postcard::to_vec(message).unwrap());
     log.extend(format!("{message:?}\n").into_bytes());
 }

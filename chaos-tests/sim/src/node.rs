@@ -28,7 +28,7 @@ const TURN_BYTES: u64 = 12;
 
 /// Returns a message's size on the wire. A message that cannot be encoded is never sent.
 fn bytes_of(message: &impl Serialize) -> u64 {
-    postcard::experimental::serialized_size(message).unwrap_or(0) as u64
+    postcard::serialized_size(message).unwrap_or(0) as u64
 }
 
 impl SimWorld {

@@ -257,7 +257,7 @@ mod tests {
             assert!(lists.len() <= LISTS_MAX);
             for comparison in lists {
                 messages += 1;
-                assert!(postcard::to_allocvec(&comparison).unwrap().len() <= MESSAGE_BYTES_MAX);
+                assert!(postcard::to_vec(&comparison).unwrap().len() <= MESSAGE_BYTES_MAX);
                 let Comparison::Members(encoded) = comparison else {
                     continue;
                 };
@@ -336,7 +336,7 @@ mod tests {
             sums: vec![u32::MAX; BUCKETS_MAX],
             is_response: true,
         };
-        assert!(postcard::to_allocvec(&largest).unwrap().len() <= MESSAGE_BYTES_MAX);
+        assert!(postcard::to_vec(&largest).unwrap().len() <= MESSAGE_BYTES_MAX);
         let mut rng = StdRng::seed_from_u64(6);
         for sum_count in [0, 1, 8, 15, 17, 100, 129, 256] {
             assert_eq!(

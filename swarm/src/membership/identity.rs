@@ -192,7 +192,7 @@ mod tests {
     #[test]
     fn an_identity_is_small_and_round_trips() {
         let identity = SwimIdentity::from_member(&member());
-        let bytes = postcard::to_stdvec(&identity).unwrap();
+        let bytes = postcard::to_vec(&identity).unwrap();
         assert!(bytes.len() <= 40, "{} bytes", bytes.len());
         assert_eq!(
             postcard::from_bytes::<SwimIdentity>(&bytes)
@@ -225,7 +225,7 @@ mod tests {
                 zone,
                 NodeId::from_bytes([0; 16]),
             );
-            let bytes = postcard::to_stdvec(&wire).unwrap();
+            let bytes = postcard::to_vec(&wire).unwrap();
             assert!(
                 postcard::from_bytes::<SwimIdentity>(&bytes).is_err(),
                 "{ip}"

@@ -194,8 +194,9 @@ impl Membership {
     }
 
     pub(super) fn send_comparison(&mut self, to: SocketAddr, comparison: &Comparison) {
-        match postcard::to_extend(comparison, vec![COMPARISON_PROTOCOL_BYTE]) {
-            Ok(plaintext) => self.datagrams.send(to, &plaintext),
+        let mut plaintext = vec![COMPARISON_PROTOCOL_BYTE];
+        match postcard::to_extend(comparison, &mut plaintext) {
+            Ok(()) => self.datagrams.send(to, &plaintext),
             Err(error) => tracing::warn!(%error, "cannot encode a comparison"),
         }
     }

@@ -81,7 +81,8 @@ impl foca::Invalidates for EventKey {
 
 /// Encodes an event. Returns `None` if it is longer than [`EVENT_BYTES_MAX`].
 pub(super) fn encode(event: &SignedEvent) -> Option<Vec<u8>> {
-    let bytes = postcard::to_extend(event, vec![FORMAT_BYTE]).ok()?;
+    let mut bytes = vec![FORMAT_BYTE];
+    postcard::to_extend(event, &mut bytes).ok()?;
     (bytes.len() <= EVENT_BYTES_MAX).then_some(bytes)
 }
 

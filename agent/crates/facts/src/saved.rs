@@ -22,7 +22,7 @@ pub fn read<T: DeserializeOwned + Default>(file: SavedFile, directory: &Path) ->
 
 /// Encodes a value, and replaces the file atomically.
 pub async fn write(file: SavedFile, directory: &Path, value: &impl Serialize) -> io::Result<()> {
-    let body = postcard::to_stdvec(value).map_err(io::Error::other)?;
+    let body = postcard::to_vec(value).map_err(io::Error::other)?;
     write_bytes(file, directory, body).await
 }
 

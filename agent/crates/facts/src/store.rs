@@ -414,7 +414,7 @@ impl FactStore {
     /// returns 0.
     pub async fn save(&self) -> usize {
         let body = encode(lock(&self.exchange.table).scopes());
-        let (Some(directory), Ok(body)) = (&self.directory, body) else {
+        let (Some(directory), Some(body)) = (&self.directory, body) else {
             return 0;
         };
         let length = body.len();
@@ -447,12 +447,11 @@ pub fn trusted_image_repository(facts: &BTreeMap<Subject, Fact>) -> Option<&str>
 /// Encodes the facts with an extra, empty scope, which marks the file as migrated. After a
 /// rollback, release 0.3.0 can read such a file, and leaves the mark out when it writes. The file
 /// is thus migrated again after the next upgrade.
-fn encode(scopes: &ScopedFacts) -> postcard::Result<Vec<u8>> {
+fn encode(scopes: &ScopedFacts) -> Option<Vec<u8>> {
     let mark = Scope::for_server("");
     let no_facts = BTreeMap::new();
-    postcard::to_stdvec(&Vec::from_iter(
-        [(&mark, &no_facts)].into_iter().chain(scopes),
-    ))
+    let marked = Vec::from_iter([(&mark, &no_facts)].into_iter().chain(scopes));
+    postcard::to_vec(&marked).ok()
 }
 
 /// Returns whether saved facts lack the mark of [`encode`].

@@ -272,7 +272,7 @@ mod tests {
             MemberRequest::Probe(probe),
             MemberRequest::CredentialsKeys(Vec::new()),
         ] {
-            let frame = postcard::to_stdvec(&sent).unwrap();
+            let frame = postcard::to_vec(&sent).unwrap();
             let received: ImageRequest = postcard::from_bytes(&frame).unwrap();
             assert_eq!(format!("{received:?}"), format!("{sent:?}"));
         }

@@ -372,7 +372,7 @@ mod tests {
                 manifest["layers"] = vec![manifest["layers"][1].clone(); count].into();
                 config["rootfs"]["diff_ids"] = vec![digest("a"); count].into();
             });
-            let encoded_length = planned.map(|plan| postcard::to_stdvec(&plan).unwrap().len());
+            let encoded_length = planned.map(|plan| postcard::to_vec(&plan).unwrap().len());
             assert_eq!(encoded_length.is_ok(), fits, "{count}");
             assert!(encoded_length.unwrap_or_default() < darter_transport::FRAME_BYTES_MAX);
         }

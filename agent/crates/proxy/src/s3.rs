@@ -372,7 +372,7 @@ impl S3Request<'_> {
     /// Leaves a note with the description that the store has given to the signer. `None` erases the
     /// note.
     fn write_note(&self, signer: &str, description: Option<&ObjectVersion>) {
-        let text = description.and_then(|object| postcard::to_stdvec(object).ok());
+        let text = description.and_then(|object| postcard::to_vec(object).ok());
         let blobs = self.services.blobs.clone();
         let note_key = versionless_id(&self.client_request.upstream_request, signer);
         let send = blobs.read_or_write_note(note_key, Some(text.unwrap_or_default()));

@@ -72,7 +72,7 @@ impl BufferUsage {
         let fits = self
             .shared
             .used
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, add);
+            .try_update(Ordering::Relaxed, Ordering::Relaxed, add);
         fits.is_ok()
     }
 }

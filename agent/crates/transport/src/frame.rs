@@ -402,8 +402,8 @@ pub fn decode<T: DeserializeOwned>(body: &[u8]) -> Result<T, NetError> {
 
 /// Encodes a frame with its length prefix.
 pub fn encode<T: Serialize>(message: &T) -> Result<Bytes, NetError> {
-    let mut frame = postcard::to_extend(message, vec![0; LENGTH_PREFIX_BYTES])
-        .map_err(|_| NetError::Malformed)?;
+    let mut frame = vec![0; LENGTH_PREFIX_BYTES];
+    postcard::to_extend(message, &mut frame).map_err(|_| NetError::Malformed)?;
     let body_len = frame.len() - LENGTH_PREFIX_BYTES;
     if body_len > FRAME_BYTES_MAX {
         return Err(NetError::FrameTooLong { bytes: body_len });

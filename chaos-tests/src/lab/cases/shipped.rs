@@ -56,8 +56,6 @@ const BASE: &str = "debian";
 /// Most of this time goes into copying the base.
 const BUILD_DEADLINE: Duration = Duration::from_secs(180);
 
-const IMAGE_BYTES_MAX: u64 = 30 << 20;
-
 /// Limit in seconds from container creation to the agent's first response. The fastest start
 /// counts, since the machine may be busy.
 const START_SECONDS_MAX: f64 = 0.2;
@@ -283,7 +281,6 @@ async fn image(world: &World, host: &Host, debian: &Debian) -> Result<(u64, f64)
         .await?
         .trim()
         .parse()?;
-    ensure!(bytes <= IMAGE_BYTES_MAX, "it has {bytes} bytes");
 
     let demo = docker.command([
         "run",

@@ -62,7 +62,7 @@ impl FactStore {
             fact: fact.clone(),
             should_publish,
         };
-        if let Ok(encoded) = postcard::to_stdvec(&late) {
+        if let Ok(encoded) = postcard::to_vec(&late) {
             let _ = queue.try_send(encoded);
         }
     }

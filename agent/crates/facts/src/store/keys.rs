@@ -187,7 +187,7 @@ impl KeysOutlastingRotation {
         };
         // `Self::open` reads the file as an `Option<KeyFile>`. Encoding plain data into a `Vec`
         // cannot fail.
-        postcard::to_stdvec(&Some(file)).unwrap_or_default()
+        postcard::to_vec(&Some(file)).unwrap_or_default()
     }
 }
 
@@ -240,7 +240,7 @@ fn warn_if_unsaved(result: std::io::Result<()>) {
 }
 
 fn seal(secret: &Redacted<Vec<u8>>, keys: &[DatedCredentialsKey]) -> Option<SealedKeys> {
-    let mut buffer = postcard::to_stdvec(keys).ok()?;
+    let mut buffer = postcard::to_vec(keys).ok()?;
     let nonce = file_key(secret)?.seal_in_place_append_tag(Aad::empty(), &mut buffer);
     Some((*nonce.ok()?.as_ref(), buffer))
 }

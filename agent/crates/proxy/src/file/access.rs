@@ -123,7 +123,7 @@ pub(super) async fn confirm_read_access(
     // The note is written only if the upstream has sent bytes since `started_at`. An earlier time
     // stems from an earlier request or from the note itself, and so is no news to other members.
     if granted_at >= started_at {
-        let encoded_age = postcard::to_stdvec(&granted_at.elapsed()).ok();
+        let encoded_age = postcard::to_vec(&granted_at.elapsed()).ok();
         let blobs = services.blobs.clone();
         let write_note = blobs.read_or_write_note(name::all_versions_key(request), encoded_age);
         // The client waits for the write, so that the next node to check this URL finds the note.

@@ -118,7 +118,7 @@ impl Proxies {
             .http(http_proxy.unwrap_or_default())
             .https(https_proxy.unwrap_or_default());
         Self {
-            matcher: matcher.no(no_proxy_without_port.join(",")).build(),
+            matcher: matcher.no(no_proxy_without_port.join(",")).build_lossy(),
             no_proxy_with_port,
             has_login,
         }
@@ -161,7 +161,7 @@ fn parse_proxy(value: &str, listeners: &[SocketAddr]) -> Result<Option<Intercept
     let arbitrary_url = Uri::from_static("https://registry.example.org/");
     let proxy = Matcher::builder()
         .https(value)
-        .build()
+        .build_lossy()
         .intercept(&arbitrary_url)
         .ok_or(UnusableProxy::Url)?;
     let (is_https, host, port) = split_url(proxy.uri());
