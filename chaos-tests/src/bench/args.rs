@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use anyhow::{Result, bail};
+use anyhow::{Result, bail, ensure};
 use clap::builder::RangedU64ValueParser;
 use clap::{Args, ValueEnum, value_parser};
 
@@ -82,6 +82,7 @@ pub(crate) struct RolloutSettings {
     ///
     ///   direct         no daemons; the clients pull from the registry
     ///   darter=FILE    another agent binary, named darter-2 in the output
+    ///   unpack         in `disk`: the agent with an extractor; also unpack=FILE
     ///   dragonfly=DIR  DIR has scheduler, dfdaemon, and the five *.template.yaml files of
     ///                  deploy/docker-compose/template in Dragonfly's repository
     ///   kraken=DIR     DIR has agent, origin, tracker, build-index, and the folder config
@@ -182,14 +183,21 @@ pub(crate) enum RolloutMode {
 impl RolloutSettings {
     /// Rejects incompatible options.
     pub(crate) fn check(&self) -> Result<()> {
+        use Contestant::{Multipart, Peer, Tuned, Unpack};
         let others = self.others();
         let any = |test: fn(Contestant) -> bool| others.iter().any(|it| test(it.contestant));
         let containerd = self.client != BenchClient::Simple;
         if any(|it| it == Contestant::Spegel) && (!containerd || self.hosts() < 2) {
             bail!("spegel needs --client containerd and two nodes: it serves containerd's blobs");
         }
-        if any(|it| it == Contestant::Multipart) {
-            bail!("multipart is for `bench cloud`: this registry does not limit a connection");
+        if any(|it| matches!(it, Multipart | Tuned | Peer)) {
+            bail!("multipart, tuned and peer are for `bench cloud`");
+        }
+        if self.disk.unpack || any(|it| it == Unpack) {
+            ensure!(
+                self.mode == RolloutMode::Disk && self.disk.store != RuntimeStore::Discarded,
+                "unpack is for `bench cloud`, and for `bench disk` without --store discarded"
+            );
         }
         if containerd && any(Contestant::is_torrent) {
             bail!("--client containerd cannot be used with aria2 or rqbit: they serve no images");
@@ -228,7 +236,7 @@ impl RolloutSettings {
         }
     }
 
-    /// Returns the contestants after the first, which is darter.
+    /// Returns the contestants after the first.
     pub(crate) fn others(&self) -> Opponents {
         self.against.clone().unwrap_or_else(|| match self.mode {
             RolloutMode::Cold | RolloutMode::Rolling if self.client == BenchClient::Simple => {
@@ -363,7 +371,7 @@ fn opponent(text: &str) -> Result<Opponent, String> {
     })?;
     match &path {
         None if contestant.has_folder() => Err(format!("{word} needs its folder: {word}=DIR")),
-        Some(_) if !contestant.has_folder() && contestant != Contestant::Darter => {
+        Some(_) if !contestant.has_folder() && !contestant.has_agents() => {
             Err(format!("{word} takes no path"))
         }
         _ => Ok(Opponent { contestant, path }),
@@ -398,10 +406,16 @@ fn with_path(text: &str) -> Result<(&str, Option<PathBuf>), String> {
 pub(super) enum Contestant {
     /// An agent on each node.
     Darter,
+    /// An agent and an extractor on each node.
+    Unpack,
     /// No daemons; clients pull from the registry.
     Direct,
     /// Like `Direct`, but a client fetches several ranges of a blob at once.
     Multipart,
+    /// Like `Multipart`, but containerd also has igzip, and unpacks several layers at once.
+    Tuned,
+    /// A plain HTTP server without limits as containerd's mirror. No Spegel can be faster.
+    Peer,
     /// Dragonfly's daemon on each node, and its scheduler and a seed client on the hub.
     Dragonfly,
     /// Kraken's agent on each node, and its other services on the hub.
@@ -444,6 +458,9 @@ pub(crate) struct DiskSettings {
     #[arg(long, value_name = "SECONDS", default_value_t = 60)]
     #[arg(value_parser = value_parser!(u64).range(..=3600))]
     pub(super) after: u64,
+    /// In `disk`: the first contestant is unpack instead of darter
+    #[arg(long)]
+    pub(super) unpack: bool,
 }
 
 #[cfg(test)]
@@ -629,6 +646,9 @@ mod tests {
             ("cold --against aria2=/a", "no path"),
             ("cold --against nobody", "dragonfly"),
             ("race --against multipart", "bench cloud"),
+            ("disk --against tuned", "bench cloud"),
+            ("cold --unpack", "bench disk"),
+            ("disk --against unpack --store discarded", "discarded"),
             ("disk --client simple", "--client containerd"),
             ("cold --client docker", "containerd=FILE"),
             ("cold --client containerd=/c --against aria2", "aria2"),

@@ -3,7 +3,7 @@
 //!
 //! - `settings` parses the command line, and `schedule` orders the turns.
 //! - `turn` measures one entrant in a new world, which has a `source` and `nodes`.
-//! - `content` builds the image and the model.
+//! - `content` builds the images and the model.
 //! - `summary` and `chart` present the medians.
 
 mod chart;
@@ -25,21 +25,21 @@ use serde_json::json;
 use self::content::CloudContent;
 pub(super) use self::settings::CloudSettings;
 use self::summary::CloudResults;
-use super::args::name;
+use super::args::{Contestant, name};
 use super::entrant::entrants;
 use super::fast::nginx::NGINX;
 use super::figures::{MIB, extend, rounded};
 use crate::lab::cases::TOOLS;
 use crate::lab::netns::CONGESTION;
 use crate::lab::world::{self, World};
-use chaos_support::command::{Invocation, installed, is_executable};
+use chaos_support::command::{Invocation, installed};
 
 /// The first version of containerd with multipart fetches and parallel unpacking.
 const TUNABLE_VERSION: [u32; 2] = [2, 2];
 
-/// Prints a line per pull, then the medians, then the first entrant's ratios.
+/// Prints a line per pull, then the medians, then the ratios.
 pub(crate) async fn cloud(settings: &CloudSettings) -> Result<ExitCode> {
-    let entrants = entrants(&settings.darter, &settings.against)?;
+    let entrants = entrants(settings.first(), &settings.darter, &settings.against)?;
     check_machine(settings).await?;
     let layout = tempfile::tempdir()?;
     let content = CloudContent::build(layout.path(), settings)?;
@@ -106,20 +106,20 @@ async fn check_machine(settings: &CloudSettings) -> Result<()> {
     if let Some(tool) = TOOLS.iter().chain(&[NGINX]).find(|tool| !installed(tool)) {
         bail!("{tool} is not installed");
     }
-    if let Some(file) = settings.igzip.as_ref().filter(|file| !is_executable(file)) {
-        bail!("--igzip: {} is not an executable", file.display());
+    if settings.has(Contestant::Tuned) && !installed("igzip") {
+        bail!("tuned needs igzip: apt-get install isal");
     }
     let chart_folder = settings.chart.as_deref().and_then(Path::parent);
     if let Some(folder) = chart_folder.filter(|folder| !folder.is_dir()) {
         bail!("--chart: {} is not a folder", folder.display());
     }
-    if settings.needs_image() {
+    if settings.needs_containerd() {
         let containerd = Invocation::new(settings.containerd()?).arg("--version");
         let printed = containerd.output().await.context("--client")?;
         // An earlier containerd ignores these settings, and would pass for a tuned one.
         ensure!(
             !settings.tunes_transfers() || is_tunable(&printed),
-            "multipart and --unpacks need containerd 2.2 or later, not {}",
+            "multipart and tuned need containerd 2.2 or later, not {}",
             printed.trim()
         );
     }

@@ -4,6 +4,7 @@
 
 mod containerd;
 pub(super) mod dragonfly;
+mod extractor;
 mod kraken;
 mod rival;
 mod sandbox;
@@ -16,7 +17,7 @@ use std::time::SystemTime;
 use anyhow::{Context as _, Result};
 use futures_util::future::try_join_all;
 use rustix::process::Pid;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::args::{Contestant, RuntimeStore};
 use super::course::RolloutCourse;
@@ -24,16 +25,23 @@ use super::join::Api;
 use crate::lab::agent::LabAgent;
 use crate::lab::client::{PullOrder, REPOSITORY};
 use crate::lab::cluster::LabCluster;
+use crate::lab::image::LabImage;
 use crate::lab::ports::PROXY_PORT;
 use crate::lab::world::World;
 use chaos_support::command::{Invocation, installed, is_executable};
 pub(super) use containerd::{ContainerdSettings, MULTIPART_RANGES, NodeContainerd, containerd_var};
+pub(super) use extractor::NodeExtractor;
 use rival::{RivalDaemons, RivalNeeds};
 use swarm::TorrentSwarm;
 
 impl Contestant {
+    /// Returns the contestant with which the others are compared.
+    pub(crate) fn first(unpacks: bool) -> Self {
+        if unpacks { Self::Unpack } else { Self::Darter }
+    }
+
     /// Returns the contestant's program or folder, or says what is missing. `path` is the one from
-    /// the command line, which only darter and the contestants with a folder use.
+    /// the command line, which only the contestants with agents or a folder use.
     pub(crate) fn program(self, path: &Path, tools: &Path) -> Result<PathBuf, String> {
         let beside = tools.join("rqbit");
         let folder = |name: &str, needs: RivalNeeds| match needs.check(path) {
@@ -41,9 +49,9 @@ impl Contestant {
             Err(problem) => Err(format!("{name}={}: {problem}", path.display())),
         };
         match self {
-            Self::Darter if is_executable(path) => Ok(path.to_owned()),
-            Self::Darter => Err(format!("{} is not an executable", path.display())),
-            Self::Direct | Self::Multipart => Ok(PathBuf::new()),
+            Self::Darter | Self::Unpack if is_executable(path) => Ok(path.to_owned()),
+            Self::Darter | Self::Unpack => Err(format!("{} is not an executable", path.display())),
+            Self::Direct | Self::Multipart | Self::Tuned | Self::Peer => Ok(PathBuf::new()),
             Self::Dragonfly => folder("dragonfly", dragonfly::NEEDS),
             Self::Kraken => folder("kraken", kraken::NEEDS),
             Self::Spegel => folder("spegel", spegel::NEEDS),
@@ -70,17 +78,43 @@ impl Contestant {
 
     /// Returns whether the contestant runs a daemon on each node.
     pub(crate) fn has_daemons(self) -> bool {
-        !matches!(self, Self::Direct | Self::Multipart)
+        !matches!(
+            self,
+            Self::Direct | Self::Multipart | Self::Tuned | Self::Peer
+        )
+    }
+
+    /// Returns whether those daemons are darter's agents.
+    pub(crate) fn has_agents(self) -> bool {
+        matches!(self, Self::Darter | Self::Unpack)
+    }
+
+    /// Returns whether the contestant is of no use for a model.
+    pub(crate) fn is_for_images_only(self) -> bool {
+        matches!(self, Self::Unpack | Self::Tuned | Self::Peer | Self::Spegel)
+    }
+
+    /// Returns the further sections of its agents' configuration.
+    pub(crate) fn agent_sections(self) -> Value {
+        match self {
+            Self::Unpack => json!({"unpack": {}}),
+            _ => json!({}),
+        }
     }
 
     /// Returns the address at which a node's client requests the image.
     pub(super) fn server(self, registry: &str) -> String {
         let port = match self {
-            Self::Darter => PROXY_PORT,
+            Self::Darter | Self::Unpack => PROXY_PORT,
             Self::Dragonfly => dragonfly::PROXY_PORT,
             Self::Kraken => kraken::REGISTRY_PORT,
             Self::Spegel => spegel::REGISTRY_PORT,
-            Self::Direct | Self::Multipart | Self::Aria2 | Self::Rqbit => {
+            Self::Direct
+            | Self::Multipart
+            | Self::Tuned
+            | Self::Peer
+            | Self::Aria2
+            | Self::Rqbit => {
                 return registry.to_owned();
             }
         };
@@ -92,11 +126,12 @@ impl Contestant {
 #[derive(Debug)]
 pub(crate) struct Team {
     contestant: Contestant,
-    /// Empty for contestants other than darter.
+    /// Empty for contestants without agents.
     pub(crate) cluster: LabCluster,
     swarm: Option<TorrentSwarm>,
     rival: RivalDaemons,
     containerds: Vec<NodeContainerd>,
+    extractors: Vec<NodeExtractor>,
 }
 
 /// The process IDs of a team's daemons, without their children.
@@ -123,6 +158,7 @@ impl Team {
             swarm: None,
             rival: RivalDaemons::default(),
             containerds: Vec::new(),
+            extractors: Vec::new(),
         };
         let registry = &course.registry;
         let hosts = &course.hosts;
@@ -144,18 +180,22 @@ impl Team {
             }
         }
         match contestant {
-            Contestant::Darter => {
-                team.cluster =
-                    LabCluster::install(world, hosts, registry.route(), &Value::Null).await?;
+            Contestant::Darter | Contestant::Unpack => {
+                let extra = contestant.agent_sections();
+                team.cluster = LabCluster::install(world, hosts, registry.route(), &extra).await?;
                 for (agent, containerd) in team.cluster.agents.iter().zip(&team.containerds) {
                     if let Some(store) = course.store {
                         agent.configure("cache", &containerd.cache_beside(store))?;
+                    }
+                    if contestant == Contestant::Unpack {
+                        let extractor = NodeExtractor::start(world, agent, containerd).await?;
+                        team.extractors.push(extractor);
                     }
                 }
                 try_join_all(team.cluster.agents.iter_mut().map(LabAgent::resume)).await?;
                 team.cluster.wait_for_members(hosts.len()).await?;
             }
-            Contestant::Direct | Contestant::Multipart => {}
+            Contestant::Direct | Contestant::Multipart | Contestant::Tuned | Contestant::Peer => {}
             Contestant::Dragonfly => {
                 team.rival =
                     dragonfly::start(program, world, &course.hub, hosts, &registry.name).await?;
@@ -200,6 +240,14 @@ impl Team {
             ..PullOrder::new(&course.registry.name, &course.image.manifest)
         }
         .client(host)
+    }
+
+    /// See [`NodeExtractor::finish`]. Does nothing without extractors.
+    pub(crate) async fn finish_extraction(&self, node: usize, image: &LabImage) -> Result<()> {
+        match self.extractors.get(node) {
+            Some(extractor) => extractor.finish(&self.containerds[node], image).await,
+            None => Ok(()),
+        }
     }
 
     /// Returns whether any node's containerd has a blob.

@@ -74,6 +74,9 @@ pub(super) async fn play(
     pulls.finish(|_| true).await?;
     let pulls = pulls.finished(|_| true);
     let times: Vec<f64> = pulls.iter().map(|it| it.took.as_secs_f64()).collect();
+    for node in 0..late {
+        team.finish_extraction(node, image).await?;
+    }
     let sent = course.count().await?;
     if options.store == RuntimeStore::Discarded {
         let layer = &course.image.largest()?.digest;

@@ -18,10 +18,14 @@ pub(crate) struct Entrant {
     pub(crate) killed: bool,
 }
 
-/// Returns the agent `darter` and then its opponents. Fails if a program is missing.
-pub(crate) fn entrants(darter: &Path, against: &[Opponent]) -> Result<Vec<Entrant>> {
+/// Returns `first` with the program `darter`, and then its opponents. Fails if one is missing.
+pub(crate) fn entrants(
+    first: Contestant,
+    darter: &Path,
+    against: &[Opponent],
+) -> Result<Vec<Entrant>> {
     let mut entrants = Vec::new();
-    let first = Opponent::from(Contestant::Darter);
+    let first = Opponent::from(first);
     for Opponent { contestant, path } in [&first].into_iter().chain(against) {
         let program = contestant.program(path.as_deref().unwrap_or(darter), Path::new(""));
         entrants.push(Entrant {

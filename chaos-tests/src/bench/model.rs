@@ -93,7 +93,7 @@ pub(crate) async fn model(settings: &ModelSettings) -> Result<ExitCode> {
         settings.against.iter().all(serves_files),
         "--against takes only direct, darter=FILE and dragonfly=DIR in model"
     );
-    let entrants = entrants(&settings.darter, &settings.against)?;
+    let entrants = entrants(Contestant::Darter, &settings.darter, &settings.against)?;
     let files = ModelFiles::new(settings.mib, settings.files);
     let mut lines: BTreeMap<(ModelStage, &str), Vec<Value>> = BTreeMap::new();
     for run in 1..=settings.runs {

@@ -73,9 +73,10 @@ async fn repeated(
     entrant: &Entrant,
     run: usize,
 ) -> Result<Value> {
-    let darter = match entrant.contestant {
-        Contestant::Darter => &entrant.program,
-        _ => &settings.darter,
+    let darter = if entrant.contestant.has_agents() {
+        &entrant.program
+    } else {
+        &settings.darter
     };
     let mut attempts = Vec::new();
     loop {
@@ -127,9 +128,8 @@ fn entrants(settings: &RolloutSettings) -> Result<Vec<Entrant>> {
         problems.push(format!("--client: {} is not an executable", file.display()));
     }
     let mut entrants: Vec<Entrant> = Vec::new();
-    for Opponent { contestant, path } in
-        [vec![Contestant::Darter.into()], settings.others()].concat()
-    {
+    let first = Contestant::first(settings.disk.unpack);
+    for Opponent { contestant, path } in [vec![first.into()], settings.others()].concat() {
         let path = path.unwrap_or_else(|| settings.darter.clone());
         let name = next_name(&entrants, contestant);
         match contestant.program(&path, &settings.tools) {
@@ -139,7 +139,7 @@ fn entrants(settings: &RolloutSettings) -> Result<Vec<Entrant>> {
                 program,
                 killed: false,
             }),
-            Err(reason) if settings.against.is_some() || contestant == Contestant::Darter => {
+            Err(reason) if settings.against.is_some() || contestant == first => {
                 problems.push(reason)
             }
             Err(reason) => eprintln!("bench: without {reason}"),

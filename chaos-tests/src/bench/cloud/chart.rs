@@ -101,6 +101,8 @@ fn group(row: &SummaryRow, pixels_per_second: f64) -> String {
 fn heading(row: &SummaryRow) -> String {
     let content = match row.content {
         ContentKind::Image => "Image",
+        ContentKind::OneLayer => "One large layer",
+        ContentKind::SixLayers => "Six layers",
         ContentKind::Model => "Model",
     };
     let case = match row.case {

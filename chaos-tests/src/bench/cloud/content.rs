@@ -1,5 +1,6 @@
-//! The image and the model, which all turns share.
+//! The images and the model, which all turns share.
 
+use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{Read as _, Write as _};
 use std::ops::Range;
@@ -7,6 +8,7 @@ use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, ensure};
+use clap::ValueEnum as _;
 use darter_common::hash::DigestHasher;
 
 use super::settings::{CloudSettings, ContentKind};
@@ -21,8 +23,8 @@ const BLOCK_BYTES: usize = 1 << 20;
 pub(super) struct CloudContent {
     /// The directory of all blobs and the model. A file's name is its SHA-256.
     pub(super) objects: PathBuf,
-    pub(super) image: Option<LabImage>,
-    pub(super) model: Option<ModelFile>,
+    images: BTreeMap<ContentKind, LabImage>,
+    model: Option<ModelFile>,
 }
 
 /// A file of random bytes, since weights hardly compress.
@@ -39,17 +41,28 @@ impl CloudContent {
     pub(super) fn build(layout: &Path, settings: &CloudSettings) -> Result<Self> {
         let objects = layout.join("blobs/sha256");
         fs::create_dir_all(&objects)?;
-        let image = || LabImage::of_system_files(layout, settings.image_mib << 20);
+        let mut images = BTreeMap::new();
+        for kind in ContentKind::value_variants().iter().copied() {
+            let build = match kind {
+                ContentKind::Image => LabImage::of_system_files,
+                ContentKind::OneLayer => LabImage::of_one_large_layer,
+                ContentKind::SixLayers => LabImage::of_six_layers,
+                ContentKind::Model => continue,
+            };
+            if settings.needs(kind) {
+                images.insert(kind, build(layout, settings.image_bytes(kind))?);
+            }
+        }
         let model = || ModelFile::write(&objects, settings.model_mib);
         Ok(Self {
-            image: settings.needs_image().then(image).transpose()?,
+            images,
             model: settings.pulls(ContentKind::Model).then(model).transpose()?,
             objects,
         })
     }
 
-    pub(super) fn image(&self) -> Result<&LabImage> {
-        self.image.as_ref().context("no image was built")
+    pub(super) fn image(&self, kind: ContentKind) -> Result<&LabImage> {
+        self.images.get(&kind).context("no such image was built")
     }
 
     pub(super) fn model(&self) -> Result<&ModelFile> {
@@ -59,8 +72,8 @@ impl CloudContent {
     /// Returns the bytes that one client downloads.
     pub(super) fn bytes(&self, kind: ContentKind) -> Result<u64> {
         Ok(match kind {
-            ContentKind::Image => self.image()?.bytes(),
             ContentKind::Model => self.model()?.bytes,
+            image => self.image(image)?.bytes(),
         })
     }
 }

@@ -12,10 +12,14 @@ use serde_json::json;
 
 use super::content::{CloudContent, ModelFile};
 use super::schedule::Turn;
-use super::settings::{CloudCase, CloudSettings, ContentKind};
-use super::source::{CloudSource, MODEL_PATH};
+use super::settings::{CloudCase, CloudSettings};
+use super::source::{CloudSource, MODEL_PATH, start_peer};
 use crate::bench::args::{Contestant, RuntimeStore};
-use crate::bench::contestants::{ContainerdSettings, MULTIPART_RANGES, NodeContainerd, spegel};
+use crate::bench::contestants::{
+    ContainerdSettings, MULTIPART_RANGES, NodeContainerd, NodeExtractor, spegel,
+};
+use crate::bench::fast::nginx::Nginx;
+use crate::bench::figures::extend;
 use crate::lab::agent::LabAgent;
 use crate::lab::cluster::LabCluster;
 use crate::lab::netns::Host;
@@ -37,7 +41,10 @@ pub(super) struct CloudNodes<'a> {
     /// Empty if the nodes pull the model.
     containerds: Vec<NodeContainerd>,
     agents: Vec<LabAgent>,
+    extractors: Vec<NodeExtractor>,
     spegels: Vec<Daemon>,
+    /// The server on the holder, for the contestant `peer`.
+    _peer: Option<Nginx>,
     /// The directory in which curl stores the model.
     downloads: PathBuf,
 }
@@ -69,23 +76,31 @@ impl<'a> CloudNodes<'a> {
             hosts: world.hosts(if is_alone { 1 } else { NODES }).await?,
             containerds: Vec::new(),
             agents: Vec::new(),
+            extractors: Vec::new(),
             spegels: Vec::new(),
+            _peer: None,
             downloads: world.directory("downloads")?,
         };
-        if turn.content == ContentKind::Image {
+        if turn.content.is_image() {
             let program = settings.containerd()?;
             let tuning = ContainerdSettings {
                 multipart: contestant == Contestant::Multipart,
-                unpacks: settings.unpacks,
-                igzip: settings.igzip.as_deref(),
+                tuned: contestant == Contestant::Tuned,
                 ca: Some(&source.ca),
                 ..ContainerdSettings::default()
             };
             let start = |host| NodeContainerd::start(world, host, program, tuning);
             nodes.containerds = try_join_all(nodes.hosts.iter().map(start)).await?;
         }
-        if contestant == Contestant::Darter {
-            nodes.agents = nodes.start_agents(world).await?;
+        if contestant.has_agents() {
+            nodes.start_agents(world).await?;
+        }
+        if contestant == Contestant::Peer {
+            let peer = start_peer(world, &nodes.hosts[0], content.image(turn.content)?).await?;
+            for containerd in &nodes.containerds {
+                containerd.route(source.route(), &peer.plain, None)?;
+            }
+            nodes._peer = Some(peer);
         }
         if contestant == Contestant::Spegel {
             let folder = &turn.entrant.program;
@@ -95,24 +110,31 @@ impl<'a> CloudNodes<'a> {
         Ok(nodes)
     }
 
-    async fn start_agents(&self, world: &World) -> Result<Vec<LabAgent>> {
+    async fn start_agents(&mut self, world: &World) -> Result<()> {
+        let contestant = self.turn.entrant.contestant;
         let registry = self.source.route();
         let trust = json!({"ca_file": self.source.ca});
-        let extra = json!({
+        let mut extra = json!({
             "registries": {registry.name: trust, &self.source.store: trust},
             "endpoints": {"hf": registry.url(), "pypi": null},
         });
+        extend(&mut extra, contestant.agent_sections());
         let mut cluster = LabCluster::install(world, &self.hosts, registry, &extra).await?;
         for (agent, containerd) in cluster.agents.iter().zip(&self.containerds) {
             agent.configure("cache", &containerd.cache_beside(RuntimeStore::Shared))?;
             containerd.connect(agent, registry.name).await?;
+            if contestant == Contestant::Unpack {
+                let extractor = NodeExtractor::start(world, agent, containerd).await?;
+                self.extractors.push(extractor);
+            }
         }
         // An agent that starts before its seed would wait for its next attempt to join.
         let (seed, others) = cluster.agents.split_at_mut(1);
         seed[0].resume().await?;
         try_join_all(others.iter_mut().map(LabAgent::resume)).await?;
         cluster.wait_for_members(self.hosts.len()).await?;
-        Ok(cluster.agents)
+        self.agents = cluster.agents;
+        Ok(())
     }
 
     /// Returns the process IDs of the agents or the Spegels.
@@ -125,28 +147,37 @@ impl<'a> CloudNodes<'a> {
             .collect()
     }
 
+    pub(super) fn extractor_pids(&self) -> Vec<Pid> {
+        self.extractors.iter().map(|it| it.daemon.pid).collect()
+    }
+
     pub(super) fn containerd_pids(&self) -> Vec<Pid> {
         self.containerds.iter().map(|it| it.daemon.pid).collect()
     }
 
     /// Has a node pull the turn's content.
     pub(super) async fn pull(&self, node: usize, deadline: Duration) -> Result<()> {
-        match self.turn.content {
-            ContentKind::Image => {
-                let name = self.source.image_name();
-                self.containerds[node].pull(&name, deadline).await
-            }
-            ContentKind::Model => {
-                let curl = self.model_client(node)?.within(deadline);
-                curl.output().await.map(drop)
-            }
+        if self.turn.content.is_image() {
+            let name = self.source.image_name();
+            return self.containerds[node].pull(&name, deadline).await;
         }
+        let curl = self.model_client(node)?.within(deadline);
+        curl.output().await.map(drop)
+    }
+
+    /// See [`NodeExtractor::finish`]. Does nothing without extractors.
+    pub(super) async fn finish_extraction(&self, node: usize) -> Result<()> {
+        let Some(extractor) = self.extractors.get(node) else {
+            return Ok(());
+        };
+        let image = self.content.image(self.turn.content)?;
+        extractor.finish(&self.containerds[node], image).await
     }
 
     /// Verifies a node's model, as containerd does with an image. Then deletes the client's files,
     /// so that the next pull does not wait until they are on the disk.
     pub(super) fn verify_and_delete(&self, node: usize) -> Result<()> {
-        if self.turn.content == ContentKind::Image {
+        if self.turn.content.is_image() {
             return self.containerds[node].delete_unpacked();
         }
         let model = self.content.model()?;

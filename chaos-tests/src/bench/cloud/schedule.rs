@@ -39,19 +39,23 @@ pub(super) fn turns<'a>(settings: &CloudSettings, entrants: &'a [Entrant]) -> Ve
     turns
 }
 
-/// Returns the case whose pull gives a contestant's figures for `case`. A client without a daemon
+/// Returns the case whose pull gives a contestant's figures for `case`. A client without a mirror
 /// cannot use a holder.
 pub(super) fn measured_as(case: CloudCase, contestant: Contestant) -> CloudCase {
+    let has_mirror = contestant.has_daemons() || contestant == Contestant::Peer;
     match case {
-        CloudCase::Holder if !contestant.has_daemons() => CloudCase::Cold,
+        CloudCase::Holder if !has_mirror => CloudCase::Cold,
         _ => case,
     }
 }
 
-/// Returns the pulls of single nodes. The node of the cold pull becomes the holder.
+/// Returns the pulls of single nodes. The node of the cold pull becomes the holder, except for
+/// `peer`, whose server has the image from the start.
 fn lone_cases(wanted: &[CloudCase], contestant: Contestant) -> &'static [CloudCase] {
     let needs = |case| wanted.iter().any(|it| measured_as(*it, contestant) == case);
-    if needs(CloudCase::Holder) {
+    if contestant == Contestant::Peer {
+        &[CloudCase::Holder]
+    } else if needs(CloudCase::Holder) {
         &[CloudCase::Cold, CloudCase::Holder]
     } else if needs(CloudCase::Cold) {
         &[CloudCase::Cold]
@@ -60,8 +64,8 @@ fn lone_cases(wanted: &[CloudCase], contestant: Contestant) -> &'static [CloudCa
     }
 }
 
-fn herd_cases(wanted: &[CloudCase], _: Contestant) -> &'static [CloudCase] {
-    if wanted.contains(&CloudCase::Herd) {
+fn herd_cases(wanted: &[CloudCase], contestant: Contestant) -> &'static [CloudCase] {
+    if wanted.contains(&CloudCase::Herd) && contestant != Contestant::Peer {
         &[CloudCase::Herd]
     } else {
         &[]
@@ -70,8 +74,7 @@ fn herd_cases(wanted: &[CloudCase], _: Contestant) -> &'static [CloudCase] {
 
 impl Turn<'_> {
     fn is_possible(&self) -> bool {
-        let is_served =
-            self.content == ContentKind::Image || self.entrant.contestant != Contestant::Spegel;
+        let is_served = self.content.is_image() || !self.entrant.contestant.is_for_images_only();
         is_served && !self.cases.is_empty()
     }
 }
@@ -80,7 +83,7 @@ impl Turn<'_> {
 mod tests {
     use super::*;
     use crate::bench::cloud::settings::tests::{entrants, parse};
-    use Contestant::{Darter, Direct, Spegel};
+    use Contestant::{Darter, Direct, Peer, Spegel, Tuned, Unpack};
 
     fn described(options: &str, contestants: &[Contestant]) -> Vec<String> {
         let entrants = entrants(contestants);
@@ -104,6 +107,20 @@ mod tests {
                 "direct Model [Cold]",
                 "darter Model [Herd]",
                 "direct Model [Herd]",
+            ]
+        );
+    }
+
+    #[test]
+    fn a_peer_is_only_a_holder_and_containerd_pulls_no_model() {
+        assert_eq!(
+            described("--runs 1 --content one-layer,model", &[Unpack, Tuned, Peer]),
+            [
+                "unpack OneLayer [Cold, Holder]",
+                "tuned OneLayer [Cold]",
+                "peer OneLayer [Holder]",
+                "unpack OneLayer [Herd]",
+                "tuned OneLayer [Herd]",
             ]
         );
     }

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, Result, ensure};
 use clap::{Args, ValueEnum, value_parser};
 
-use crate::bench::args::{BenchClient, Contestant, Opponents, client, opponents};
+use crate::bench::args::{BenchClient, Contestant, Opponents, client, name, opponents};
 use chaos_support::command::{absolute, beside};
 
 /// The rates of a connection in MiB/s. Below them a run takes hours, and nginx cannot reach more.
@@ -14,6 +14,10 @@ const CONNECTION_RATES: RangeInclusive<f64> = 1.0..=10_000.0;
 
 /// Image size limit. Layers are built in memory.
 const IMAGE_MIB_MAX: u64 = 4096;
+
+/// The default sizes of `image`, and of the other images.
+const IMAGE_MIB: u64 = 120;
+const SHAPED_IMAGE_MIB: u64 = 160;
 
 /// Settings for `bench cloud`.
 #[derive(Args, Clone, Debug)]
@@ -37,36 +41,39 @@ pub(crate) struct CloudSettings {
     /// Runs per contestant
     #[arg(long, default_value_t = 5, value_parser = value_parser!(u8).range(1..=100))]
     pub(super) runs: u8,
+    /// The first contestant is unpack instead of darter
+    #[arg(long)]
+    unpack: bool,
     /// Other contestants, separated by commas, or none
     ///
     ///   direct       containerd's defaults; one request for the model
     ///   multipart    the parallel fetch of containerd 2.2; eight ranges for the model
-    ///   spegel=DIR   DIR has spegel, which serves no models
-    ///   darter=FILE  another agent binary, named darter-2 in the output
+    ///   darter       the agent; darter=FILE is another binary. A second one is named darter-2
+    ///
+    /// These pull no models:
+    ///
+    ///   unpack       the agent with an extractor; also unpack=FILE
+    ///   tuned        containerd 2.2 with multipart, igzip and parallel unpacks
+    ///   peer         a plain HTTP server as containerd's mirror, in the case holder
+    ///   spegel=DIR   DIR has spegel
     #[arg(long, value_name = "LIST", value_parser = opponents, verbatim_doc_comment)]
     #[arg(default_value = "direct,multipart")]
     pub(super) against: Opponents,
     /// The client for the image: containerd (the installed one) or containerd=FILE
     #[arg(long, value_parser = client, default_value = "containerd")]
     client: BenchClient,
-    /// The size of the compressed image
-    #[arg(long, value_name = "MIB", default_value_t = 120)]
+    /// The size of the compressed images; by default 120 for image, and 160 for the others
+    #[arg(long, value_name = "MIB")]
     #[arg(value_parser = value_parser!(u64).range(1..=IMAGE_MIB_MAX))]
-    pub(super) image_mib: u64,
+    image_mib: Option<u64>,
     /// The size of the model's file
     #[arg(long, value_name = "MIB", default_value_t = 128)]
     #[arg(value_parser = value_parser!(u64).range(1..=65_536))]
     pub(super) model_mib: u64,
     /// The rate of each connection to the store; by default the rate at which containerd unpacks
-    /// the largest layer
+    /// the largest layer of the content image
     #[arg(long, value_name = "MIB/S")]
     pub(super) connection_rate: Option<f64>,
-    /// Have every contestant's containerd inflate layers with this igzip
-    #[arg(long, value_name = "FILE", value_parser = absolute)]
-    pub(super) igzip: Option<PathBuf>,
-    /// Set max_concurrent_unpacks of every contestant's containerd
-    #[arg(long, value_name = "LAYERS", value_parser = value_parser!(u8).range(1..))]
-    pub(super) unpacks: Option<u8>,
     /// Write a bar chart of the median times to this SVG file
     #[arg(long, value_name = "FILE", value_parser = absolute)]
     pub(super) chart: Option<PathBuf>,
@@ -79,8 +86,12 @@ pub(crate) struct CloudSettings {
 /// What a node pulls.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
 pub(super) enum ContentKind {
-    /// containerd pulls and unpacks an image
+    /// containerd pulls and unpacks an image for machine learning
     Image,
+    /// An image in which one layer has nine tenths of the bytes
+    OneLayer,
+    /// An image of six layers
+    SixLayers,
     /// curl stores a model's file
     Model,
 }
@@ -96,14 +107,33 @@ pub(super) enum CloudCase {
     Herd,
 }
 
+impl ContentKind {
+    pub(super) fn is_image(self) -> bool {
+        self != Self::Model
+    }
+}
+
 impl CloudSettings {
     /// Rejects incompatible options.
     pub(crate) fn check(&self) -> Result<()> {
-        use Contestant::{Darter, Direct, Multipart, Spegel};
-        let mut others = self.against.iter().map(|it| it.contestant);
+        use Contestant::{Darter, Direct, Multipart, Peer, Spegel, Tuned, Unpack};
+        for contestant in self.contestants() {
+            let word = name(&contestant);
+            ensure!(
+                matches!(
+                    contestant,
+                    Darter | Unpack | Direct | Multipart | Tuned | Peer | Spegel
+                ),
+                "{word} is no contestant in cloud"
+            );
+            ensure!(
+                self.pulls_images() || !contestant.is_for_images_only(),
+                "{word} needs an image in --content: it serves no models"
+            );
+        }
         ensure!(
-            others.all(|it| matches!(it, Darter | Direct | Multipart | Spegel)),
-            "--against takes only direct, multipart, spegel=DIR and darter=FILE in cloud"
+            !self.has(Peer) || self.cases.contains(&CloudCase::Holder),
+            "peer needs --cases holder"
         );
         self.containerd()?;
         ensure!(
@@ -113,16 +143,6 @@ impl CloudSettings {
             CONNECTION_RATES.start(),
             CONNECTION_RATES.end()
         );
-        if !self.pulls(ContentKind::Image) {
-            ensure!(
-                !self.has(Spegel),
-                "spegel needs --content image: it serves no models"
-            );
-            ensure!(
-                self.igzip.is_none() && self.unpacks.is_none(),
-                "--igzip and --unpacks need --content image"
-            );
-        }
         Ok(())
     }
 
@@ -136,19 +156,43 @@ impl CloudSettings {
         self.content.contains(&content)
     }
 
-    /// Returns whether the image is pulled, if only to measure the rate of unpacking.
-    pub(super) fn needs_image(&self) -> bool {
-        self.pulls(ContentKind::Image) || self.connection_rate.is_none()
+    /// Returns whether the content is pulled, if only to measure the rate of unpacking.
+    pub(super) fn needs(&self, content: ContentKind) -> bool {
+        self.pulls(content) || content == ContentKind::Image && self.connection_rate.is_none()
+    }
+
+    pub(super) fn needs_containerd(&self) -> bool {
+        self.pulls_images() || self.needs(ContentKind::Image)
+    }
+
+    pub(super) fn image_bytes(&self, content: ContentKind) -> u64 {
+        let default = match content {
+            ContentKind::Image => IMAGE_MIB,
+            _ => SHAPED_IMAGE_MIB,
+        };
+        self.image_mib.unwrap_or(default) << 20
     }
 
     /// Returns whether any containerd gets settings for its transfer service.
     pub(super) fn tunes_transfers(&self) -> bool {
-        self.pulls(ContentKind::Image)
-            && (self.has(Contestant::Multipart) || self.unpacks.is_some())
+        self.pulls_images() && (self.has(Contestant::Multipart) || self.has(Contestant::Tuned))
     }
 
-    fn has(&self, contestant: Contestant) -> bool {
-        self.against.iter().any(|it| it.contestant == contestant)
+    pub(super) fn first(&self) -> Contestant {
+        Contestant::first(self.unpack)
+    }
+
+    pub(super) fn has(&self, contestant: Contestant) -> bool {
+        self.contestants().any(|it| it == contestant)
+    }
+
+    fn contestants(&self) -> impl Iterator<Item = Contestant> {
+        let others = self.against.iter().map(|it| it.contestant);
+        others.chain([self.first()])
+    }
+
+    fn pulls_images(&self) -> bool {
+        self.content.iter().any(|it| it.is_image())
     }
 }
 
@@ -186,35 +230,33 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn the_defaults_are_the_whole_scenario() {
+    fn the_defaults_are_an_image_and_a_model_in_all_cases() {
         let settings = parse("").unwrap();
-        assert_eq!(settings.content, ContentKind::value_variants());
+        assert_eq!(settings.content, [ContentKind::Image, ContentKind::Model]);
         assert_eq!(settings.cases, CloudCase::value_variants());
-        assert_eq!(
-            (settings.image_mib, settings.model_mib, settings.runs),
-            (120, 128, 5)
-        );
+        assert_eq!(settings.image_bytes(ContentKind::Image), 120 << 20);
+        assert_eq!((settings.model_mib, settings.runs), (128, 5));
         assert!(settings.has(Contestant::Direct) && settings.tunes_transfers());
     }
 
     #[test]
     fn a_model_needs_containerd_only_to_measure_the_rate() {
         let measured = parse("--content model --model-mib 2048").unwrap();
-        assert!(measured.needs_image() && !measured.tunes_transfers());
+        assert!(measured.needs_containerd() && !measured.tunes_transfers());
         let given = parse("--content model --connection-rate 17.5").unwrap();
-        assert!(!given.needs_image());
+        assert!(!given.needs_containerd());
     }
 
     #[test]
     fn what_is_wrong_or_does_not_go_together_is_refused() {
         for (options, word) in [
-            ("--against aria2", "only direct"),
+            ("--against aria2", "no contestant"),
             ("--against spegel", "spegel=DIR"),
             ("--against multipart=/m", "no path"),
             ("--client simple", "--client containerd"),
             ("--content model --against spegel=/s", "no models"),
-            ("--content model --unpacks 3", "--content image"),
-            ("--content model --igzip /i", "--content image"),
+            ("--content model --unpack", "no models"),
+            ("--cases cold --against peer", "holder"),
             ("--content wheel", "wheel"),
             ("--cases cold,hot", "hot"),
             ("--connection-rate 0", "--connection-rate"),

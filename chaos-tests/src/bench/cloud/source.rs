@@ -9,7 +9,8 @@ use darter_common::image::OCI_MANIFEST;
 use rustix::process::setpriority_process;
 
 use super::content::{CloudContent, ModelFile};
-use crate::bench::fast::nginx;
+use super::settings::ContentKind;
+use crate::bench::fast::nginx::{self, Nginx};
 use crate::lab::client::REPOSITORY;
 use crate::lab::image::{LabImage, TAG};
 use crate::lab::netns::Host;
@@ -66,26 +67,22 @@ pub(super) struct SourceTraffic {
 }
 
 impl CloudSource {
-    /// Starts the source on a new host. `connection_rate` is in bytes per second, and `None` lifts
-    /// both limits.
+    /// Starts a source of one `kind` of content on a new host. `connection_rate` is in bytes per
+    /// second, and `None` lifts both limits.
     pub(super) async fn start(
         world: &mut World,
         content: &CloudContent,
+        kind: ContentKind,
         connection_rate: Option<f64>,
     ) -> Result<Self> {
         let host = world.host("source").await?;
         let registry = format!("{}:{REGISTRY_PORT}", host.address);
         let store = format!("{}:{STORE_PORT}", host.address);
         let log = world.directory("source")?.join("requests");
-        let image = content
-            .image
-            .as_ref()
-            .map(|image| image_locations(image, &store));
-        let model = content
-            .model
-            .as_ref()
-            .map(|model| model_location(model, &store));
-        let locations = image.unwrap_or_default() + &model.unwrap_or_default();
+        let locations = match kind {
+            ContentKind::Model => model_location(content.model()?, &store),
+            image => image_locations(content.image(image)?, &store),
+        };
         let objects = format!(
             "{}location ~ \"^/delayed/(?<hex>[0-9a-f]+)$\" {{ try_files /$hex =404; }}\n",
             connection_rate.map(rate_limit).unwrap_or_default()
@@ -138,6 +135,19 @@ impl CloudSource {
     }
 }
 
+/// Starts a server of `image` on `host` that has neither TLS, nor a delay, nor a limit.
+pub(super) async fn start_peer(world: &World, host: &Host, image: &LabImage) -> Result<Nginx> {
+    let objects = image.layout.join("blobs/sha256");
+    let manifest = format!(
+        "root {};\n{}",
+        objects.display(),
+        manifest_location("", image)
+    );
+    let peer = Nginx::serve(world, host, &objects, &manifest).await?;
+    setpriority_process(Some(peer.daemon.pid), NICENESS)?;
+    Ok(peer)
+}
+
 /// Returns a server that delays each request, and then passes it to `locations` with `/delayed`
 /// before its path.
 ///
@@ -155,15 +165,21 @@ fn delaying_server(address: &str, log: &Path, locations: &str) -> String {
 }
 
 fn image_locations(image: &LabImage, store: &str) -> String {
+    format!(
+        "location = /delayed/v2/ {{ return 200; }}\n{}\
+         location ~ \"^/delayed/v2/{REPOSITORY}/blobs/sha256:(?<hex>[0-9a-f]+)$\" {{\n\
+         return 307 https://{store}/$hex;\n}}\n",
+        manifest_location("/delayed", image)
+    )
+}
+
+fn manifest_location(prefix: &str, image: &LabImage) -> String {
     let digest = &image.manifest;
     let file = digest.trim_start_matches("sha256:");
     format!(
-        "location = /delayed/v2/ {{ return 200; }}\n\
-         location ~ \"^/delayed/v2/{REPOSITORY}/manifests/({TAG}|{digest})$\" {{\n\
+        "location ~ \"^{prefix}/v2/{REPOSITORY}/manifests/({TAG}|{digest})$\" {{\n\
          try_files /{file} =404;\ndefault_type {OCI_MANIFEST};\n\
-         add_header Docker-Content-Digest {digest};\n}}\n\
-         location ~ \"^/delayed/v2/{REPOSITORY}/blobs/sha256:(?<hex>[0-9a-f]+)$\" {{\n\
-         return 307 https://{store}/$hex;\n}}\n"
+         add_header Docker-Content-Digest {digest};\n}}\n"
     )
 }
 

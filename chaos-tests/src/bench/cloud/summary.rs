@@ -29,6 +29,7 @@ pub(super) struct EntrantMedians {
     pub(super) name: String,
     /// Whether this is the first entrant, with which the others are compared.
     pub(super) is_subject: bool,
+    has_agents: bool,
     /// The case that the figures come from.
     measured_as: CloudCase,
     runs: usize,
@@ -66,6 +67,7 @@ impl CloudResults {
             Some(EntrantMedians {
                 name: entrant.name.clone(),
                 is_subject: index == 0,
+                has_agents: entrant.contestant.has_agents(),
                 measured_as,
                 runs: runs.len(),
                 figures: medians(&Vec::from_iter(runs)),
@@ -99,29 +101,31 @@ impl SummaryRow {
         line
     }
 
+    /// Returns the ratios to each entrant in turn.
     fn ratio_lines(&self) -> Vec<Value> {
-        let Some((subject, others)) = self.entrants.split_first() else {
-            return Vec::new();
-        };
-        let line = |other: &EntrantMedians| {
-            let ratio = |key| Some(rounded(subject.figure(key)? / other.figure(key)?));
-            let mut line = self.head("ratio", subject);
-            let ratios =
-                json!({"to": other.name, "last": ratio("last_s"), "cpu": ratio("cpu_s_per_gib")});
-            extend(&mut line, ratios);
-            line
-        };
-        others
-            .iter()
-            .filter(|_| subject.is_subject)
-            .map(line)
-            .collect()
+        let mut lines = Vec::new();
+        for other in &self.entrants {
+            for own in self.entrants.iter().filter(|it| it.is_compared_with(other)) {
+                let ratio = |key| Some(rounded(own.figure(key)? / other.figure(key)?));
+                let mut line = self.head("ratio", own);
+                line["to"] = json!(other.name);
+                line["last"] = json!(ratio("last_s"));
+                line["cpu"] = json!(ratio("cpu_s_per_gib"));
+                lines.push(line);
+            }
+        }
+        lines
     }
 }
 
 impl EntrantMedians {
     pub(super) fn seconds(&self) -> f64 {
         self.figure("last_s").unwrap_or_default()
+    }
+
+    /// The first entrant is compared with all others, and further agents with those without agents.
+    fn is_compared_with(&self, other: &Self) -> bool {
+        (self.is_subject && !other.is_subject) || (self.has_agents && !other.has_agents)
     }
 
     fn figure(&self, key: &str) -> Option<f64> {
@@ -180,14 +184,25 @@ mod tests {
         assert_eq!(column(medians, "last_s"), json!([2.0, 8.0, 4.0]));
         assert_eq!(column(medians, "runs"), json!([3, 1, 1]));
         assert_eq!(column(medians, "same_as"), json!([null, "cold", null]));
-        assert_eq!(column(ratios, "to"), json!(["direct", "darter-2"]));
-        assert_eq!(column(ratios, "last"), json!([0.25, 0.5]));
-        assert_eq!(column(ratios, "cpu"), json!([null, 0.75]));
+        assert_eq!(
+            column(ratios, "contestant"),
+            json!(["darter", "darter-2", "darter"])
+        );
+        assert_eq!(
+            column(ratios, "to"),
+            json!(["direct", "direct", "darter-2"])
+        );
+        assert_eq!(column(ratios, "last"), json!([0.25, 0.5, 0.5]));
+        assert_eq!(column(ratios, "cpu"), json!([null, null, 0.75]));
     }
 
     #[test]
-    fn a_case_that_the_first_entrant_never_finished_has_no_ratios() {
+    fn an_entrant_that_never_finished_a_case_has_no_ratios() {
         let lines = summarise(&[Cold, Herd], &[(Herd, 1, 8.0, None), (Herd, 2, 4.0, None)]);
-        assert_eq!(column(&lines, "summary"), json!(["medians", "medians"]));
+        assert_eq!(
+            column(&lines, "contestant"),
+            json!(["direct", "darter-2", "darter-2"])
+        );
+        assert_eq!(column(&lines, "to"), json!([null, null, "direct"]));
     }
 }

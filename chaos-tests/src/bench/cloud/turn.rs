@@ -39,8 +39,8 @@ pub(super) async fn unpack_rate(
     settings: &CloudSettings,
     content: &CloudContent,
 ) -> Result<f64> {
-    let image = content.image()?;
-    let source = CloudSource::start(world, content, None).await?;
+    let image = content.image(ContentKind::Image)?;
+    let source = CloudSource::start(world, content, ContentKind::Image, None).await?;
     let host = world.host("node").await?;
     let defaults = ContainerdSettings {
         ca: Some(&source.ca),
@@ -64,7 +64,7 @@ pub(super) async fn play(
     connection_rate: f64,
     turn: &Turn<'_>,
 ) -> Result<Vec<(CloudCase, Value)>> {
-    let source = CloudSource::start(world, content, Some(connection_rate)).await?;
+    let source = CloudSource::start(world, content, turn.content, Some(connection_rate)).await?;
     let nodes = CloudNodes::start(world, settings, turn, &source, content).await?;
     let bytes = content.bytes(turn.content)?;
     let mut pulls = Vec::new();
@@ -90,10 +90,7 @@ async fn prepare_machine(
     delivered_bytes: u64,
 ) -> Result<()> {
     rustix::fs::syncfs(File::open(&content.objects)?)?;
-    let writes = match kind {
-        ContentKind::Image => IMAGE_WRITES,
-        ContentKind::Model => 1,
-    };
+    let writes = if kind.is_image() { IMAGE_WRITES } else { 1 };
     memory::touch(delivered_bytes * writes).await
 }
 
@@ -107,6 +104,7 @@ async fn measure(
     let delivered_bytes = bytes * pullers(case).len() as u64;
     let before = source.traffic().await?;
     let daemons = UsageMeter::start(&nodes.daemon_pids()?)?;
+    let extractors = UsageMeter::start(&nodes.extractor_pids())?;
     let containerds = UsageMeter::start(&nodes.containerd_pids())?;
     let machine = Ticks::now()?;
     let started = Instant::now();
@@ -115,20 +113,27 @@ async fn measure(
     let machine_share = machine.busy_since()?;
     let machine_cpu = machine.used_since()?;
     let daemons = daemons.read();
+    let extractors = extractors.read();
     let containerds = containerds.read();
+    try_join_all(pullers(case).map(|node| nodes.finish_extraction(node))).await?;
+    let stored = started.elapsed();
     let after = source.traffic().await?;
 
     let per_gib = |seconds: f64| rounded(seconds * GIB / delivered_bytes as f64);
     // A meter without processes has no peak.
     let cpu = |usage: DaemonUsage| usage.peak_memory_bytes.map(|_| per_gib(usage.cpu));
+    let peak = |usage: DaemonUsage| usage.peak_memory_bytes.map(|it| rounded(it as f64 / MIB));
     Ok(json!({
         "wanted_bytes": bytes,
         "last_s": rounded(last.as_secs_f64()),
+        "stored_s": rounded(stored.as_secs_f64()),
         "cpu_s_per_gib": cpu(daemons),
+        "extractor_cpu_s_per_gib": cpu(extractors),
         "containerd_cpu_s_per_gib": cpu(containerds),
         "machine_cpu_s_per_gib": per_gib(machine_cpu),
         "machine_share": rounded(machine_share),
-        "peak_rss_mib": daemons.peak_memory_bytes.map(|peak| rounded(peak as f64 / MIB)),
+        "peak_rss_mib": peak(daemons),
+        "extractor_peak_rss_mib": peak(extractors),
         "source_copies": rounded((after.bytes - before.bytes) as f64 / bytes as f64),
         "source_requests": after.requests - before.requests,
         "store_requests": after.store_requests - before.store_requests,

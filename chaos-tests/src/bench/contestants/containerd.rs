@@ -2,7 +2,6 @@
 //! when asked through the CRI, as a kubelet asks it.
 
 use std::fs;
-use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
@@ -25,7 +24,7 @@ pub(super) const HOSTS: &str = "/run/config/certs.d";
 
 const CONFIG: &str = "/run/config/containerd.toml";
 
-const SOCKET: &str = "/run/containerd/containerd.sock";
+pub(super) const SOCKET: &str = "/run/containerd/containerd.sock";
 
 const BLOBS: &str = "/var/lib/containerd/io.containerd.content.v1.content/blobs";
 
@@ -35,14 +34,17 @@ const CACHE: &str = "/var/lib/darter";
 
 const CA: &str = "/run/config/ca.crt";
 
-/// The directory in which containerd finds igzip.
-const HELPERS: &str = "/run/helpers";
-
 /// The ranges that a multipart client fetches at once.
 pub(crate) const MULTIPART_RANGES: u64 = 8;
 
 /// The length of each range of a layer, which is also the default of AWS's clients for S3.
 const MULTIPART_RANGE_BYTES: u64 = 8 << 20;
+
+/// The ranges that a tuned containerd fetches at once. They fill a link of 10 Gb/s from S3.
+const TUNED_RANGES: u64 = 16;
+
+/// The layers that it unpacks at once. No image of the benchmark has more.
+const TUNED_UNPACKS: u8 = 6;
 
 /// The deviations from containerd's defaults.
 #[derive(Clone, Copy, Debug, Default)]
@@ -51,10 +53,9 @@ pub(crate) struct ContainerdSettings<'a> {
     pub(crate) discards: bool,
     /// Whether it fetches several ranges of a layer at once. Needs version 2.2.
     pub(crate) multipart: bool,
-    /// The layers that it unpacks at once. Needs version 2.2.
-    pub(crate) unpacks: Option<u8>,
-    /// The program that replaces Go's gunzip.
-    pub(crate) igzip: Option<&'a Path>,
+    /// Whether it fetches even more, inflates with igzip, and unpacks several layers at once. Needs
+    /// version 2.2.
+    pub(crate) tuned: bool,
     /// A CA that it trusts for all servers.
     pub(crate) ca: Option<&'a Path>,
     /// Whether it logs what [`NodeContainerd::unpack_time`] reads.
@@ -90,17 +91,20 @@ impl ContainerdSettings<'_> {
                        discard_unpacked_layers = true\n\
                        runtimes.runc.runtime_type = \"io.containerd.runc.v2\"\n";
         }
-        if self.multipart || self.unpacks.is_some() {
-            config += "[plugins.\"io.containerd.transfer.v1.local\"]\n";
-        }
-        if self.multipart {
+        if self.multipart || self.tuned {
+            let ranges = if self.tuned {
+                TUNED_RANGES
+            } else {
+                MULTIPART_RANGES
+            };
             config += &format!(
-                "max_concurrent_downloads = {MULTIPART_RANGES}\n\
+                "[plugins.\"io.containerd.transfer.v1.local\"]\n\
+                 max_concurrent_downloads = {ranges}\n\
                  concurrent_layer_fetch_buffer = {MULTIPART_RANGE_BYTES}\n"
             );
         }
-        if let Some(unpacks) = self.unpacks {
-            config += &format!("max_concurrent_unpacks = {unpacks}\n");
+        if self.tuned {
+            config += &format!("max_concurrent_unpacks = {TUNED_UNPACKS}\n");
         }
         if self.logs_unpacking {
             config += "[debug]\nlevel = \"debug\"\nformat = \"json\"\n";
@@ -124,11 +128,7 @@ impl NodeContainerd {
             sandbox.write(CA, &fs::read_to_string(ca)?)?;
             run = run.env("SSL_CERT_FILE", CA);
         }
-        if let Some(igzip) = settings.igzip {
-            sandbox.create(&[HELPERS])?;
-            symlink(igzip, sandbox.outside(HELPERS).join("igzip"))?;
-            run = run.env("PATH", format!("{HELPERS}:/usr/bin:/bin:/usr/sbin:/sbin"));
-        } else {
+        if !settings.tuned {
             // containerd would use either program if the machine happens to have it.
             run = run.env("CONTAINERD_DISABLE_IGZIP", "1");
             run = run.env("CONTAINERD_DISABLE_PIGZ", "1");

@@ -27,6 +27,7 @@ pub(crate) const LIMITED_MIB_PER_S: u32 = 50;
 const START_DEADLINE: Duration = Duration::from_secs(10);
 
 /// An nginx that serves an image's blobs under registry paths.
+#[derive(Debug)]
 pub(crate) struct Nginx {
     pub(crate) daemon: Daemon,
     pub(crate) ca: PathBuf,

@@ -2,6 +2,7 @@
 //! faster than it inflates real files, so only these give a runtime its real cost of unpacking.
 
 use std::cmp::Reverse;
+use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::{Read as _, Write as _};
 use std::os::unix::fs::FileExt as _;
@@ -16,17 +17,32 @@ use serde_json::json;
 use super::{LabBlob, LabImage, Tar};
 
 /// The layers of an image for machine learning, from the lowest. Each has its share of the image.
-const LAYERS: [(LayerKind, f64); 4] = [
+const MACHINE_LEARNING: [(LayerKind, f64); 4] = [
     (LayerKind::Programs, 0.12),
     (LayerKind::Data, 0.04),
-    (LayerKind::Libraries, 0.80),
+    (LayerKind::DenseLibraries, 0.80),
     (LayerKind::Python, 0.04),
+];
+
+const ONE_LAYER: [(LayerKind, f64); 3] = [
+    (LayerKind::Programs, 0.08),
+    (LayerKind::Libraries, 0.90),
+    (LayerKind::Python, 0.02),
+];
+
+const SIX_LAYERS: [(LayerKind, f64); 6] = [
+    (LayerKind::Programs, 0.08),
+    (LayerKind::Libraries, 0.30),
+    (LayerKind::Data, 0.15),
+    (LayerKind::LibrariesBackwards, 0.25),
+    (LayerKind::Programs, 0.20),
+    (LayerKind::Python, 0.02),
 ];
 
 /// The layers of this level are close to those of the default level, and take less time to build.
 const GZIP_LEVEL: u32 = 4;
 
-/// Smaller libraries are left out. Those of machine learning are large.
+/// Smaller libraries are not among the dense ones. Those of machine learning are large.
 const LIBRARY_BYTES_MIN: u64 = 256 << 10;
 
 /// The number and the length of the samples that estimate how a library compresses.
@@ -45,22 +61,49 @@ enum LayerKind {
     Programs,
     Data,
     Libraries,
+    LibrariesBackwards,
+    DenseLibraries,
     Python,
 }
 
 impl LabImage {
-    /// Builds an image that cannot run, with gzip layers of about `bytes` in all.
+    /// Builds an image for machine learning. Its archives have no entries for folders.
     pub(crate) fn of_system_files(layout: &Path, bytes: u64) -> Result<Self> {
+        Self::of_shares(layout, &MACHINE_LEARNING, false, bytes)
+    }
+
+    /// Builds an image in which one layer has nine tenths of the bytes.
+    pub(crate) fn of_one_large_layer(layout: &Path, bytes: u64) -> Result<Self> {
+        Self::of_shares(layout, &ONE_LAYER, true, bytes)
+    }
+
+    pub(crate) fn of_six_layers(layout: &Path, bytes: u64) -> Result<Self> {
+        Self::of_shares(layout, &SIX_LAYERS, true, bytes)
+    }
+
+    /// Builds an image that cannot run, with gzip layers of about `bytes` in all. With
+    /// `has_roots`, each layer has a folder of its own.
+    fn of_shares(
+        layout: &Path,
+        shares: &[(LayerKind, f64)],
+        has_roots: bool,
+        bytes: u64,
+    ) -> Result<Self> {
         let store = layout.join("blobs/sha256");
         fs::create_dir_all(&store)?;
-        let build = |kind: LayerKind, share: f64| -> Result<(LabBlob, String)> {
-            let (layer, diff_id) = pack(&kind.files()?, (bytes as f64 * share) as u64)
+        let build = |index: usize, kind: LayerKind, share: f64| -> Result<(LabBlob, String)> {
+            let root = has_roots.then_some(index);
+            let (layer, diff_id) = pack(&kind.files()?, root, (bytes as f64 * share) as u64)
                 .with_context(|| format!("cannot build the layer {kind:?}"))?;
             Ok((Self::store(&store, &layer)?, diff_id))
         };
         let built = std::thread::scope(|scope| {
-            let threads = LAYERS.map(|(kind, share)| scope.spawn(move || build(kind, share)));
-            threads.map(|thread| thread.join().map_err(|_| anyhow!("a thread has failed"))?)
+            let mut threads = Vec::new();
+            for (index, (kind, share)) in shares.iter().copied().enumerate() {
+                threads.push(scope.spawn(move || build(index, kind, share)));
+            }
+            let joined = threads.into_iter().map(|thread| thread.join());
+            Vec::from_iter(joined.map(|built| built.map_err(|_| anyhow!("a thread has failed"))?))
         });
         let (layers, diff_ids) = built.into_iter().collect::<Result<(Vec<_>, Vec<_>)>>()?;
         Self::finish_with(
@@ -81,6 +124,8 @@ impl LayerKind {
             Self::Programs => files_below(Path::new("/usr/bin")),
             Self::Data => files_below(Path::new("/usr/share")),
             Self::Libraries => libraries(),
+            Self::LibrariesBackwards => Ok(libraries()?.into_iter().rev().collect()),
+            Self::DenseLibraries => dense_libraries(),
             Self::Python => {
                 let mut files = files_below(Path::new("/usr/lib"))?;
                 files.retain(|file| file.to_string_lossy().starts_with("/usr/lib/python3"));
@@ -90,14 +135,21 @@ impl LayerKind {
     }
 }
 
+fn libraries() -> Result<Vec<PathBuf>> {
+    let mut files = files_below(Path::new("/usr/lib"))?;
+    files.retain(|file| {
+        let name = file.file_name().unwrap_or_default().to_string_lossy();
+        name.ends_with(".so") || name.contains(".so.")
+    });
+    Ok(files)
+}
+
 /// Returns the shared libraries, the least compressible first. Those are most like the libraries of
 /// machine learning.
-fn libraries() -> Result<Vec<PathBuf>> {
+fn dense_libraries() -> Result<Vec<PathBuf>> {
     let mut ranked = Vec::new();
-    for file in files_below(Path::new("/usr/lib"))? {
-        let name = file.file_name().unwrap_or_default().to_string_lossy();
-        let is_library = name.ends_with(".so") || name.contains(".so.");
-        if is_library && file.metadata()?.len() >= LIBRARY_BYTES_MIN {
+    for file in libraries()? {
+        if file.metadata()?.len() >= LIBRARY_BYTES_MIN {
             ranked.push((Reverse(compressed_sample_bytes(&file)?), file));
         }
     }
@@ -137,14 +189,17 @@ fn compressed_sample_bytes(library: &Path) -> Result<usize> {
 }
 
 /// Returns a gzip layer of about `bytes`, and the digest of its archive. If `files` do not fill it,
-/// they repeat in further folders.
-fn pack(files: &[PathBuf], bytes: u64) -> Result<(Vec<u8>, String)> {
+/// they repeat in further folders. With a `root`, all are below that folder, and each folder has
+/// an entry.
+fn pack(files: &[PathBuf], root: Option<usize>, bytes: u64) -> Result<(Vec<u8>, String)> {
     let mut gzip = GzEncoder::new(Vec::new(), Compression::new(GZIP_LEVEL));
     let mut diff_id = DigestHasher::sha256();
+    let prefix = root.map(|root| format!("{root}/")).unwrap_or_default();
+    let mut listed = BTreeSet::new();
     'filling: for folder in 0.. {
         let names = files
             .iter()
-            .map(|file| format!("{folder}{}", file.display()));
+            .map(|file| format!("{prefix}{folder}{}", file.display()));
         let entries = names
             .zip(files)
             .filter(|(name, _)| name.len() <= NAME_BYTES_MAX);
@@ -158,6 +213,11 @@ fn pack(files: &[PathBuf], bytes: u64) -> Result<(Vec<u8>, String)> {
             let mut beginning = File::open(file)?.take(missing.max(CUT_BYTES_MIN));
             beginning.read_to_end(&mut content)?;
             let mut entry = Tar::default();
+            for (end, _) in name.match_indices('/') {
+                if root.is_some() && listed.insert(name[..end].to_owned()) {
+                    entry.directory(&name[..end]);
+                }
+            }
             entry.file(&name, 0o644, &content);
             diff_id.update(&entry.bytes);
             gzip.write_all(&entry.bytes)?;
@@ -182,7 +242,7 @@ mod tests {
         let files = [dir.path().join("file")];
         for file_bytes in [BYTES / 10, BYTES * 3] {
             fs::write(&files[0], noise("file", file_bytes)).unwrap();
-            let (layer, diff_id) = pack(&files, BYTES as u64).unwrap();
+            let (layer, diff_id) = pack(&files, Some(0), BYTES as u64).unwrap();
             assert!(
                 (BYTES..BYTES * 5 / 4).contains(&layer.len()),
                 "{}",
@@ -194,6 +254,6 @@ mod tests {
                 .unwrap();
             assert_eq!(sha256(&archive), diff_id);
         }
-        assert!(pack(&[], 1).is_err());
+        assert!(pack(&[], None, 1).is_err());
     }
 }
