@@ -101,10 +101,11 @@ digest() {
 }
 
 # Writes the files of an image with $1 random bytes: layer, config and manifest.json.
+# Further arguments are files to move into the layer.
 make_image() {
     local type=application/vnd.oci.image
     head -c "$1" /dev/urandom > noise
-    tar --create --remove-files --file layer noise
+    tar --create --remove-files --file layer noise "${@:2}"
     layer=$(digest layer)
     echo "{\"architecture\": \"$(dpkg --print-architecture)\", \"os\": \"linux\", \"config\": {},
         \"rootfs\": {\"type\": \"layers\", \"diff_ids\": [\"sha256:$layer\"]}}" > config

@@ -79,6 +79,35 @@ restart_mistyped() {
     has_one_process
 }
 
+# The extractor's unit must allow what layers have, hide the agent's files, and be found after a crash.
+extract() {
+    local pid round
+    echo 'unpack: {min_free: 1%}' >> "$CONFIG"
+    systemctl reload darter
+    install -m 0644 "$LAB/systemd/darter-extractor.service" /etc/systemd/system/
+    systemctl start containerd
+    systemctl enable --now darter-extractor.service >&2
+    cd /tmp || exit
+    for round in first second; do
+        install -m 4755 /dev/null "setuid-$round"
+        mknod "device-$round" b 7 0
+        make_image 1000 "setuid-$round" "device-$round"
+        CURL_CA_BUNDLE=$LAB/corp.crt upload_image "https://$1/v2/$round"
+        eventually test -S /run/darter-extractor/socket
+        darter preheat --unpack "$1/$round:latest" >&2
+        test -u /var/lib/containerd/*overlayfs/snapshots/*/fs/setuid-$round
+        test -b /var/lib/containerd/*overlayfs/snapshots/*/fs/device-$round
+        pid=$(systemctl show --value --property MainPID darter-extractor)
+        fails ls "/proc/$pid/root"/etc/darter/secret
+        fails ls "/proc/$pid/root"/run/darter.secret
+        fails ls "/proc/$pid/root"/var/lib/darter
+        kill -KILL "$pid"
+        eventually test ! -e /run/darter-extractor/socket
+    done
+    systemctl disable --now darter-extractor.service containerd >&2
+    printf '; the extractor unpacks before and after a crash'
+}
+
 # Drop-ins that take the secret from elsewhere, or run without one.
 move_secret() {
     mv /etc/darter/secret /etc/elsewhere

@@ -27,7 +27,13 @@ const CONNECT_SECONDS_MAX: f64 = 0.5;
 const ANSWER_SECONDS_MAX: f64 = 15.0;
 
 /// The functions of `service.sh` that follow the crashes.
-const TRIALS: [&str; 4] = ["reload", "freeze", "restart_mistyped", "move_secret"];
+const TRIALS: [&str; 5] = [
+    "extract",
+    "reload",
+    "freeze",
+    "restart_mistyped",
+    "move_secret",
+];
 
 /// Installs the binary and the shipped units, and disturbs the service.
 pub(super) async fn systemd(world: &mut World) -> Result<String> {
