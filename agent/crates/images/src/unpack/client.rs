@@ -60,7 +60,7 @@ pub(super) async fn run_job(
             Some(reply) = replies.next() => reply,
             Some(sent) = transfers.next() => match sent {
                 Ok(()) => continue,
-                Err(error) => return Err(ClientError::Layer(error)),
+                Err(error) => return Err(error),
             },
         };
         match reply {
@@ -85,15 +85,16 @@ async fn connect(socket: &Path, request: &Request) -> io::Result<UnixStream> {
     Ok(connection)
 }
 
-/// Fails only if the layer's source does. The extractor reports its own failures.
 async fn send_layer(
     socket: &Path,
     ticket: Ticket,
     layer: BoxFuture<'_, io::Result<LayerStream>>,
-) -> io::Result<()> {
-    let mut chunks = layer.await?;
-    let mut connection = connect(socket, &Request::Layer(ticket)).await?;
-    while let Some(chunk) = chunks.try_next().await? {
+) -> Result<(), ClientError> {
+    let mut chunks = layer.await.map_err(ClientError::Layer)?;
+    let connection = connect(socket, &Request::Layer(ticket)).await;
+    let mut connection = connection.map_err(|_| ClientError::Stopped)?;
+    while let Some(chunk) = chunks.try_next().await.map_err(ClientError::Layer)? {
+        // The extractor tells the job why it has stopped reading.
         if connection.write_all(&chunk).await.is_err() {
             break;
         }
