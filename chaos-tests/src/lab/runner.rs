@@ -67,11 +67,13 @@ pub(crate) async fn run(filter: &str, darter: &Path) -> Result<ExitCode> {
 
 /// Returns the cases whose names contain `filter`, or all but the on-demand ones if it is empty.
 /// The name of an on-demand case selects no other, since each has its own needs and takes minutes.
+/// For the same reason, the name of any other case selects no on-demand one.
 fn selected(filter: &str) -> Vec<&'static LabCase> {
     if let Some(named) = ON_DEMAND.iter().find(|case| case.name == filter) {
         return vec![named];
     }
-    let on_demand = if filter.is_empty() { &[] } else { ON_DEMAND };
+    let is_ordinary = filter.is_empty() || CASES.iter().any(|case| case.name == filter);
+    let on_demand = if is_ordinary { &[] } else { ON_DEMAND };
     let all = CASES.iter().chain(on_demand);
     all.filter(|case| case.name.contains(filter)).collect()
 }
@@ -99,7 +101,8 @@ mod tests {
         let names = |filter| Vec::from_iter(selected(filter).iter().map(|case| case.name));
         assert_eq!(names("cluster"), ["cluster"]);
         assert_eq!(names("upgrade"), ["upgrade"]);
-        assert_eq!(names("cluster-").len(), 6);
+        assert_eq!(names("cluster-").len(), 7);
+        assert_eq!(names("unpack"), ["unpack"]);
         assert_eq!(names("docker"), ["docker", "configure-docker"]);
     }
 }
