@@ -162,6 +162,13 @@ pub(super) async fn with_libraries(program: &Path, path: &str) -> Result<Vec<(Pa
         .split_whitespace()
         .filter(|word| word.starts_with('/'));
     let mut files = vec![(program.to_owned(), path.to_owned())];
-    files.extend(libraries.map(|path| (PathBuf::from(path), path.to_owned())));
+    for library in libraries {
+        // An image has no ld.so.cache, so the loader finds libraries only in its default folders.
+        let inside = match library.rsplit_once('/') {
+            Some((folder, name)) if !folder.starts_with("/lib") => format!("/usr/lib/{name}"),
+            _ => library.to_owned(),
+        };
+        files.push((library.into(), inside));
+    }
     Ok(files)
 }
