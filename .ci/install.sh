@@ -88,7 +88,7 @@ install_for_case() {
             install_kubernetes
             install_coredns
             ;;
-        cluster | cluster-busy | cluster-stop-first | cluster-rendered | cluster-cloud | cluster-models)
+        cluster | cluster-busy | cluster-stop-first | cluster-rendered | cluster-cloud | cluster-models | cluster-unpack)
             install_kubernetes
             ;;
         cluster-*)

@@ -1,12 +1,13 @@
 //! darter installed from its chart, in a Kubernetes cluster with real kubelets and containerd.
 //!
-//! `fresh`, `busy`, `stop_first`, `rendered`, `earlier`, `cloud` and `models` each play one case.
-//! The other modules are their set-up.
+//! `fresh`, `busy`, `stop_first`, `rendered`, `earlier`, `cloud`, `models` and `unpack` each play one
+//! case. The other modules are their set-up.
 
 mod busy;
 mod cloud;
 mod crash;
 mod earlier;
+mod ecr;
 mod fresh;
 mod hub;
 mod models;
@@ -15,6 +16,7 @@ mod rendered;
 mod rollout;
 mod site;
 mod stop_first;
+mod unpack;
 mod users;
 
 use anyhow::Result;
@@ -66,4 +68,8 @@ pub(super) async fn cloud(world: &mut World) -> Result<String> {
 
 pub(super) async fn models(world: &mut World) -> Result<String> {
     Site::run(world, models::play).await
+}
+
+pub(super) async fn unpack(world: &mut World) -> Result<String> {
+    Site::run(world, unpack::play).await
 }

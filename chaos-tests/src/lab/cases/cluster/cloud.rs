@@ -1,7 +1,6 @@
 //! A managed cluster in an outage: its kubelets get short-lived passwords from a credential
 //! provider, the registry stops, and a node joins.
 
-mod ecr;
 mod provider;
 
 use std::path::Path;
@@ -10,7 +9,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, bail, ensure};
 use serde_json::{Value, json};
 
-use self::ecr::{Ecr, Role, TENANTS_REPOSITORY};
+use super::ecr::{self, Ecr, Role, TENANTS_REPOSITORY};
 use super::release::{NAME, PROGRAM, Release, with_libraries};
 use super::site::{DEADLINE, Site, until};
 use super::users::{self, NAMESPACE};
@@ -32,7 +31,7 @@ const HELD: &str = "held";
 const HELD_ON_AKS: &str = "held-on-aks";
 
 /// The name of the tenant's pull secret.
-const SECRET: &str = "tenant";
+pub(super) const SECRET: &str = "tenant";
 
 /// A layer that the images of the pods have in common, as they do busybox's.
 const BASE_BYTES: usize = 4 << 20;
@@ -243,7 +242,7 @@ async fn check_pods_port(site: &Site, release: &mut Release) -> Result<()> {
     Ok(())
 }
 
-async fn create_secret(site: &Site, password: &str) -> Result<()> {
+pub(super) async fn create_secret(site: &Site, password: &str) -> Result<()> {
     let create = ["-n", NAMESPACE, "create", "secret", "docker-registry"];
     let create = site.cluster.kubectl(&create).args([
         SECRET,
@@ -255,7 +254,12 @@ async fn create_secret(site: &Site, password: &str) -> Result<()> {
 }
 
 /// Checks that a pod's first pull succeeds, and that its command finds its files intact.
-async fn starts(site: &Site, node: &str, repository: &str, secret: Option<&str>) -> Result<()> {
+pub(super) async fn starts(
+    site: &Site,
+    node: &str,
+    repository: &str,
+    secret: Option<&str>,
+) -> Result<()> {
     let state = run(site, node, repository, secret).await?;
     ensure!(
         state["terminated"]["exitCode"] == 0,
@@ -265,7 +269,7 @@ async fn starts(site: &Site, node: &str, repository: &str, secret: Option<&str>)
 }
 
 /// Checks that a pod without a secret cannot pull.
-async fn is_refused(site: &Site, node: &str, repository: &str) -> Result<()> {
+pub(super) async fn is_refused(site: &Site, node: &str, repository: &str) -> Result<()> {
     let state = run(site, node, repository, None).await?;
     ensure!(
         has_failed_to_pull(&state),
@@ -301,6 +305,6 @@ fn has_failed_to_pull(state: &Value) -> bool {
     matches!(reason, Some("ErrImagePull" | "ImagePullBackOff"))
 }
 
-fn image_name(repository: &str) -> String {
+pub(super) fn image_name(repository: &str) -> String {
     format!("{}/{repository}:{TAG}", ecr::name())
 }

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, Result};
 use serde_json::json;
 
-use super::ecr;
+use crate::lab::cases::cluster::ecr;
 use crate::lab::node::KubeletNode;
 
 const CURL: &str = "/usr/bin/curl";
