@@ -2,6 +2,7 @@
 //! when asked through the CRI, as a kubelet asks it.
 
 use std::fs;
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
@@ -212,8 +213,11 @@ impl NodeContainerd {
     pub(crate) fn delete_unpacked(&self) -> Result<()> {
         for snapshot in fs::read_dir(self.sandbox.outside(SNAPSHOTS))? {
             let files = snapshot?.path().join("fs");
-            fs::remove_dir_all(&files)?;
-            fs::create_dir(&files)?;
+            match fs::remove_dir_all(&files).and_then(|()| fs::create_dir(&files)) {
+                // containerd may be collecting the extractor's scratch snapshot.
+                Err(error) if error.kind() == ErrorKind::NotFound => {}
+                emptied => emptied.with_context(|| format!("cannot empty {}", files.display()))?,
+            }
         }
         Ok(())
     }
