@@ -102,12 +102,13 @@ fn copy_metadata(
     if inheritance == Inheritance::Everything {
         fchown(folder, Some(metadata.uid()), Some(metadata.gid()))?;
         folder.set_permissions(metadata.permissions())?;
-        // containerd copies the times too, but the folder's first file changes them.
+        let mut times = FileTimes::new().set_accessed(metadata.accessed()?);
+        // containerd copies the modification time too, but the folder's first file changes it.
         let has_files = Dir::read_from(folder)?.nth([".", ".."].len()).is_some();
         if !has_files {
-            let times = FileTimes::new().set_accessed(metadata.accessed()?);
-            folder.set_times(times.set_modified(metadata.modified()?))?;
+            times = times.set_modified(metadata.modified()?);
         }
+        folder.set_times(times)?;
     }
     for (name, value) in attributes {
         let mode = folder.metadata()?.permissions();
