@@ -27,6 +27,7 @@ use http_body_util::BodyExt as _;
 use hyper::body::Body as _;
 use tokio::sync::watch;
 use tokio::time::timeout;
+use tracing::Instrument as _;
 
 use crate::background::BackgroundTasks;
 use crate::body::{self, ResponseBody};
@@ -212,7 +213,9 @@ fn with_digest(url: &Uri, digest: Digest) -> Option<Uri> {
 
 impl PullLayers for RuntimeRequest {
     fn open(&self, digest: Digest) -> BoxFuture<'_, io::Result<LayerStream>> {
-        self.open_layer(digest).boxed()
+        // Otherwise each layer would add its task to the span of the configuration's request.
+        let span = tracing::info_span!("layer", task = tracing::field::Empty);
+        self.open_layer(digest).instrument(span).boxed()
     }
 
     fn task(&self, digest: Digest) -> Option<TaskId> {
