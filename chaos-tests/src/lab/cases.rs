@@ -175,7 +175,22 @@ pub(crate) const CASES: &[LabCase] = &[
     LabCase {
         name: "unpack",
         tools: CONTAINERD,
-        run: |world| Box::pin(unpack::unpack(world)),
+        run: |world| Box::pin(unpack::ahead(world)),
+    },
+    LabCase {
+        name: "extraction-pulls",
+        tools: CONTAINERD,
+        run: |world| Box::pin(unpack::pulls(world)),
+    },
+    LabCase {
+        name: "extraction-fallback",
+        tools: CONTAINERD,
+        run: |world| Box::pin(unpack::fallback(world)),
+    },
+    LabCase {
+        name: "extraction-compared",
+        tools: &["docker", "dockerd", "containerd", "ctr", "runc", "buildah"],
+        run: |world| Box::pin(unpack::compared(world)),
     },
     LabCase {
         name: "sealed",
@@ -539,6 +554,11 @@ pub(crate) const ON_DEMAND: &[LabCase] = &[
         name: "cluster-models",
         tools: cluster::TOOLS,
         run: |world| Box::pin(cluster::models(world)),
+    },
+    LabCase {
+        name: "cluster-unpack",
+        tools: cluster::TOOLS,
+        run: |world| Box::pin(cluster::unpack(world)),
     },
     LabCase {
         name: "systemd",

@@ -1,5 +1,6 @@
 //! A per-host containerd, controlled with `ctr`.
 
+use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -16,6 +17,9 @@ use chaos_support::daemon::Daemon;
 
 /// Time limit for containerd to start.
 const START_DEADLINE: Duration = Duration::from_secs(60);
+
+/// Names a directory with another release's `containerd`, `ctr` and shim.
+const PROGRAMS_VARIABLE: &str = "CONTAINERD";
 
 /// The configuration file, relative to /etc.
 pub(crate) const CONFIG: &str = "containerd/config.toml";
@@ -63,7 +67,8 @@ impl Containerd {
         Ok(format!(
             "version = 2\nroot = {}\nstate = {}\ndisabled_plugins = \
              [\"io.containerd.grpc.v1.cri\"]\n[grpc]\naddress = {}\n[ttrpc]\naddress = {}\n\
-             [plugins.\"io.containerd.grpc.v1.cri\".registry]\nconfig_path = \"/etc/{HOSTS}\"\n",
+             [plugins.\"io.containerd.grpc.v1.cri\".registry]\nconfig_path = \"/etc/{HOSTS}\"\n\
+             [plugins.\"io.containerd.nri.v1.nri\"]\ndisable = true\n",
             path("root"),
             path("state"),
             path("sock"),
@@ -77,7 +82,7 @@ impl Containerd {
             .directory(&format!("{}-containerd", host.name))?
             .display()
             .to_string();
-        let text = Invocation::new("containerd")
+        let text = with_chosen_release(Invocation::new("containerd"))
             .args(["config", "default"])
             .output()
             .await?;
@@ -92,7 +97,8 @@ impl Containerd {
     pub(crate) async fn start_configured(world: &World, host: &Host, etc: &Etc) -> Result<Self> {
         let name = format!("{}-containerd", host.name);
         let dir = world.directory(&name)?;
-        let daemon = Daemon::start(&name, etc.run("containerd"), &world.log(&name))?;
+        let run = with_chosen_release(etc.run("containerd"));
+        let daemon = Daemon::start(&name, run, &world.log(&name))?;
         let mut containerd = Self {
             etc: etc.clone(),
             dir,
@@ -147,11 +153,30 @@ impl Containerd {
 
     /// Builds a `ctr` command. It runs inside the host because `ctr` fetches images itself.
     pub(crate) fn ctr<'a>(&self, args: impl IntoIterator<Item = &'a str>) -> Invocation {
-        self.etc
-            .run("ctr")
+        self.run("ctr")
             .arg("--address")
             .arg(self.socket())
             .args(args)
+    }
+
+    /// Builds a command that has containerd's network and mounts.
+    pub(crate) fn run(&self, program: impl AsRef<OsStr>) -> Invocation {
+        let pid = self.daemon.pid.as_raw_nonzero().to_string();
+        let enter = Invocation::new("nsenter").args(["--target", &pid, "--mount", "--net"]);
+        with_chosen_release(enter.arg(program))
+    }
+
+    /// Returns the directory of its snapshots, as [`Containerd::run`] sees it.
+    pub(crate) fn snapshots(&self) -> PathBuf {
+        self.dir
+            .join("root/io.containerd.snapshotter.v1.overlayfs/snapshots")
+    }
+}
+
+fn with_chosen_release(run: Invocation) -> Invocation {
+    match std::env::var(PROGRAMS_VARIABLE) {
+        Ok(folder) => run.env("PATH", format!("{folder}:/usr/bin:/bin:/usr/sbin:/sbin")),
+        Err(_) => run,
     }
 }
 

@@ -78,11 +78,12 @@ pub(crate) async fn timed_pull(
     })
 }
 
-/// Makes one call. Its request and its status pass through files beside the socket.
+/// Makes one call. Its request and its status pass through files.
 async fn call(socket: &Path, method: &str, message: &[u8], deadline: Duration) -> Result<()> {
     let length = u32::try_from(message.len())?.to_be_bytes();
-    let request = socket.with_file_name("request");
-    let trailers = socket.with_file_name("trailers");
+    let folder = tempfile::tempdir()?;
+    let request = folder.path().join("request");
+    let trailers = folder.path().join("trailers");
     fs::write(&request, [&[0], length.as_slice(), message].concat())?;
     Invocation::new("curl")
         .args(["-sS", "--http2-prior-knowledge", "--output", "/dev/null"])

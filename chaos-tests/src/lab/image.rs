@@ -3,6 +3,7 @@
 //! Layers are plain tar and the bytes are incompressible, so a blob is as large as its content.
 //! `system_files` builds an image that compresses like a real one.
 
+mod archives;
 mod system_files;
 
 use std::fs;
@@ -16,6 +17,7 @@ use flate2::Compression;
 use flate2::write::GzEncoder;
 use serde_json::{Value, json};
 
+pub(crate) use self::archives::LayerFormat;
 use chaos_support::content::{noise, sha256};
 
 /// The tag of every image.
@@ -232,12 +234,28 @@ impl LabImage {
         store: &Path,
         layers: Vec<LabBlob>,
         unpacked: Option<Vec<String>>,
+        run: Value,
+        prints: String,
+    ) -> Result<Self> {
+        let format = match unpacked {
+            Some(_) => LayerFormat::Gzip,
+            None => LayerFormat::Plain,
+        };
+        let digests = || layers.iter().map(|layer| layer.digest.clone()).collect();
+        let diff_ids = unpacked.unwrap_or_else(digests);
+        Self::write_index(layout, store, layers, format, &diff_ids, run, prints)
+    }
+
+    fn write_index(
+        layout: &Path,
+        store: &Path,
+        layers: Vec<LabBlob>,
+        format: LayerFormat,
+        diff_ids: &[String],
         mut run: Value,
         prints: String,
     ) -> Result<Self> {
-        let suffix = if unpacked.is_some() { "+gzip" } else { "" };
-        let layer_type = format!("{OCI_LAYER}{suffix}");
-        let digests = || layers.iter().map(|layer| layer.digest.clone()).collect();
+        let layer_type = format!("{OCI_LAYER}{}", format.media_type_suffix());
         run["Env"] = json!(["PATH=/bin:/usr/bin"]);
         let config = json!({
             "architecture": if cfg!(target_arch = "aarch64") { "arm64" } else { "amd64" },
@@ -245,7 +263,7 @@ impl LabImage {
             "config": run,
             "rootfs": {
                 "type": "layers",
-                "diff_ids": unpacked.unwrap_or_else(digests),
+                "diff_ids": diff_ids,
             },
         });
         let config = Self::store(store, config.to_string().as_bytes())?;
