@@ -18,6 +18,7 @@ mod frames;
 mod gossip;
 mod index;
 mod journal;
+mod layers;
 mod manifest;
 pub mod mutate;
 mod names;
@@ -39,7 +40,7 @@ pub struct FuzzTarget {
 }
 
 /// All targets.
-pub static TARGETS: [FuzzTarget; 9] = [
+pub static TARGETS: [FuzzTarget; 10] = [
     FuzzTarget {
         name: "gossip",
         check: gossip::check,
@@ -92,6 +93,12 @@ pub static TARGETS: [FuzzTarget; 9] = [
         name: "configure",
         check: configure::check,
         seeds: configure::seeds,
+        mutations: 1_000,
+    },
+    FuzzTarget {
+        name: "layers",
+        check: layers::check,
+        seeds: layers::seeds,
         mutations: 1_000,
     },
 ];
