@@ -24,8 +24,13 @@ use chaos_support::daemon::Daemon;
 /// Time limit for anything that a node does by itself.
 pub(super) const DEADLINE: Duration = Duration::from_secs(60);
 
-const DISCARD_LAYERS: &str =
-    "[plugins.\"io.containerd.grpc.v1.cri\".containerd]\ndiscard_unpacked_layers = true\n";
+/// containerd 2.2 ignores the first table unless it has `runtimes`: see `migrateConfig` in
+/// <https://github.com/containerd/containerd/blob/v2.2.10/plugins/cri/images/plugin.go>.
+const DISCARD_LAYERS: &str = r#"[plugins."io.containerd.grpc.v1.cri".containerd]
+discard_unpacked_layers = true
+[plugins."io.containerd.grpc.v1.cri".containerd.runtimes.runc]
+runtime_type = "io.containerd.runc.v2"
+"#;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum NodeKind {
