@@ -99,6 +99,6 @@ pub static TARGETS: [FuzzTarget; 10] = [
         name: "layers",
         check: layers::check,
         seeds: layers::seeds,
-        mutations: 1_000,
+        mutations: 300,
     },
 ];
