@@ -329,7 +329,7 @@ pub(super) const KEYS: &[KeyDefinition] = &[
     ),
     scalar(
         "unpack.socket",
-        crate::DEFAULT_EXTRACTOR_SOCKET,
+        crate::inputs::DEFAULT_EXTRACTOR_SOCKET,
         "The socket of `darter extractor`.",
     ),
     scalar(

@@ -9,7 +9,7 @@ use std::io::{self, BufRead, ErrorKind, Read as _, Write};
 use rustix::fs::{Dev, FileType, Gid, Mode, Timespec, Timestamps, Uid, makedev};
 use tar::{EntryType, Header};
 
-use crate::ExtractError::{self, TooLarge, Unsupported};
+use crate::error::ExtractError::{self, TooLarge, Unsupported};
 use crate::pax::PaxRecords;
 
 const BLOCK_BYTES: u64 = 512;

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use rustix::fs::{self, Dir, Mode, XattrFlags};
 use rustix::io::Errno;
 
-use crate::ExtractError::{self, Unsupported};
+use crate::error::ExtractError::{self, Unsupported};
 use crate::path::Root;
 
 /// Attributes with this prefix steer overlayfs, and come from no archive and no lower layer.

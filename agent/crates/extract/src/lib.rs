@@ -14,6 +14,7 @@
 //! This crate is internal: its items may change in any release.
 
 mod archive;
+mod error;
 mod inherit;
 mod path;
 mod pax;
@@ -22,41 +23,21 @@ mod stream;
 mod tests;
 mod tree;
 
-use std::io::{self, Read};
+use std::io::Read;
 use std::path::{Path, PathBuf};
 
 use darter_tracker::Digest;
 
 use self::archive::Archive;
+pub use self::error::ExtractError;
 use self::inherit::ImplicitFolders;
 use self::path::Root;
+pub use self::stream::Compression;
+pub use self::tree::Position;
 use self::tree::Tree;
-
-/// The limit on a layer's uncompressed size.
-const ARCHIVE_BYTES_MAX: u64 = 1 << 40;
 
 /// The limit on a layer's files, folders and links.
 const ENTRIES_MAX: u64 = 4_000_000;
-
-/// How a layer's archive is compressed.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Compression {
-    /// It is a plain tar archive.
-    None,
-    /// It has one gzip member or several.
-    Gzip,
-    /// It has one zstd frame or several.
-    Zstd,
-}
-
-/// A layer's place in its image.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Position {
-    /// The first layer, whose whiteouts have nothing to hide and leave no trace.
-    Bottom,
-    /// Any other layer.
-    Upper,
-}
 
 /// A layer whose files are written.
 #[derive(Debug)]
@@ -66,26 +47,6 @@ pub struct Extracted {
     /// The length of the uncompressed archive.
     pub archive_bytes: u64,
     implicit_folders: ImplicitFolders,
-}
-
-/// The reason that a layer was not extracted. Its folder may have some of the files.
-#[derive(Debug, thiserror::Error)]
-pub enum ExtractError {
-    /// The archive is unusual or malformed.
-    #[error("it has {0}")]
-    Unsupported(&'static str),
-    /// The archive exceeds a limit.
-    #[error("it has more than {0} {1}")]
-    TooLarge(u64, &'static str),
-    /// The layer broke off or is damaged, or a file cannot be written.
-    #[error(transparent)]
-    Io(#[from] io::Error),
-}
-
-impl From<rustix::io::Errno> for ExtractError {
-    fn from(errno: rustix::io::Errno) -> Self {
-        Self::Io(errno.into())
-    }
 }
 
 /// Extracts `blob` into the empty `folder`, which nobody else may change meanwhile. Blocks until it

@@ -8,7 +8,7 @@ use std::path::{Component, Path, PathBuf};
 use rustix::fs::{Mode, OFlags, ResolveFlags, open, openat2};
 use rustix::io::Errno;
 
-use crate::ExtractError::{self, TooLarge, Unsupported};
+use crate::error::ExtractError::{self, TooLarge, Unsupported};
 
 /// The limit on a path. containerd adds the snapshot's folder to it, within Linux's 4,096 bytes.
 const PATH_BYTES_MAX: usize = 3072;

@@ -7,7 +7,7 @@ use std::str::FromStr;
 
 use rustix::fs::Timespec;
 
-use crate::ExtractError::{self, Unsupported};
+use crate::error::ExtractError::{self, Unsupported};
 
 const ATTRIBUTE_PREFIX: &[u8] = b"SCHILY.xattr.";
 const SPARSE_PREFIX: &[u8] = b"GNU.sparse.";

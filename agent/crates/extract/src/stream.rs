@@ -12,13 +12,27 @@ use darter_common::hash::DigestHasher;
 use darter_tracker::Digest;
 use flate2::bufread::MultiGzDecoder;
 
-use crate::{ARCHIVE_BYTES_MAX, Compression, ExtractError};
+use crate::error::ExtractError;
+
+/// The limit on a layer's uncompressed size.
+const ARCHIVE_BYTES_MAX: u64 = 1 << 40;
 
 /// The size of a buffer. It is still in the processor's cache when the next stage reads it.
 const BUFFER_BYTES: usize = 256 << 10;
 
 /// The number of buffers. They let inflating go on while many small files are written.
 const BUFFER_COUNT: usize = 16;
+
+/// How a layer's archive is compressed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Compression {
+    /// It is a plain tar archive.
+    None,
+    /// It has one gzip member or several.
+    Gzip,
+    /// It has one zstd frame or several.
+    Zstd,
+}
 
 /// The uncompressed archive.
 pub(crate) struct ArchiveStream {

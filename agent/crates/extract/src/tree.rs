@@ -10,9 +10,8 @@ use std::path::{Path, PathBuf};
 use rustix::fs::{self, AtFlags, FileType, Mode, OFlags, Timestamps, XattrFlags};
 use rustix::io::Errno;
 
-use crate::ExtractError::{self, TooLarge, Unsupported};
-use crate::Position;
 use crate::archive::{Archive, Entry, Kind};
+use crate::error::ExtractError::{self, TooLarge, Unsupported};
 use crate::inherit::{ImplicitFolders, PRIVILEGED_ATTRIBUTE_PREFIX};
 use crate::path::{self, Root};
 
@@ -33,6 +32,15 @@ const FOLDER_BYTES_MAX: usize = 64 << 20;
 const FOLDER_OVERHEAD_BYTES: usize = 80;
 
 const NO_FOLLOW: AtFlags = AtFlags::SYMLINK_NOFOLLOW;
+
+/// A layer's place in its image.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Position {
+    /// The first layer, whose whiteouts have nothing to hide and leave no trace.
+    Bottom,
+    /// Any other layer.
+    Upper,
+}
 
 /// The files of a layer that is being extracted.
 pub(crate) struct Tree {

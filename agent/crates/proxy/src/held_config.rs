@@ -34,8 +34,7 @@ use crate::body::{self, ResponseBody};
 use crate::client_request::ClientRequest;
 use crate::clients::Caller;
 use crate::identify::inbound::Inbound;
-use crate::outcome::{Reply, ServedFrom};
-use crate::pipeline::Pipeline;
+use crate::outcome::{Outcome, Reply, ServedFrom};
 use crate::runtime_requests;
 
 /// How long after a manifest its configuration is held back. containerd asks for it at once.
@@ -49,6 +48,15 @@ const PULLS_MAX: NonZeroUsize = NonZeroUsize::new(64).unwrap();
 /// for `image_pull_progress_timeout`, which is at least a minute by default. The wait ends with the
 /// last byte, after over half an hour for a configuration of 1 KiB.
 const BYTE_INTERVAL: Duration = Duration::from_secs(2);
+
+/// What a held pull needs of the pipeline.
+pub(crate) trait RequestHandler: Send + Sync {
+    /// Handles a request without a body.
+    fn handle<'a>(&'a self, head: Parts, inbound: &'a Inbound) -> BoxFuture<'a, Outcome>;
+
+    /// Returns the name under which reports show the requested image.
+    fn image_name(&self, request: &ClientRequest) -> String;
+}
 
 /// The pulls of this host's containerd.
 pub(crate) struct HeldConfigs {
@@ -66,7 +74,7 @@ struct GivenManifest {
 
 /// containerd's request for a configuration, as the model for the requests of the layers.
 pub(crate) struct RuntimeRequest {
-    pipeline: Arc<Pipeline>,
+    pipeline: Arc<dyn RequestHandler>,
     head: Parts,
     inbound: Inbound,
     tasks: Mutex<BTreeMap<Digest, TaskId>>,
@@ -84,7 +92,7 @@ impl HeldConfigs {
     /// Returns the request if it is a download of this host's containerd, and an extractor runs.
     pub(crate) fn select(
         &self,
-        pipeline: &Arc<Pipeline>,
+        pipeline: &Arc<impl RequestHandler + 'static>,
         head: &Parts,
         inbound: &Inbound,
     ) -> Option<RuntimeRequest> {
@@ -127,8 +135,7 @@ impl HeldConfigs {
                 let bytes = read_small_body(reply).await?;
                 let task_of = |digest| Some(TaskId::blob(digest));
                 let plan = UnpackPlan::new(given.name.clone(), &given.manifest, &bytes, task_of);
-                let image_names = request.pipeline.services().blobs.image_names();
-                let name = client_request.requested_item(image_names).name;
+                let name = request.pipeline.image_name(client_request);
                 let unpacker = self.images.unpacker();
                 let plan = plan.inspect_err(|error| unpacker.record_unsuited(&name, error));
                 let pull = WaitingPull {
@@ -185,8 +192,7 @@ impl RuntimeRequest {
     async fn open_layer(&self, digest: Digest) -> io::Result<LayerStream> {
         let mut head = self.head.clone();
         head.uri = with_digest(&head.uri, digest).ok_or(io::ErrorKind::InvalidInput)?;
-        let produced = self.pipeline.produce_outcome(head, None, &self.inbound);
-        let reply = produced.await.and_then(|(_, outcome)| outcome);
+        let reply = self.pipeline.handle(head, &self.inbound).await;
         let reply = reply.map_err(|failure| match failure.status() {
             Some(status) => io::Error::other(format!("its request got {status}")),
             None => io::Error::other("the agent has refused its request"),

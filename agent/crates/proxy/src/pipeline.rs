@@ -16,7 +16,7 @@ use darter_common::runtime::Runtime;
 use darter_common::url::redact;
 use darter_facts::FactStore;
 use darter_upstream::{Upstream, UpstreamRequestBody};
-use futures_util::future::join_all;
+use futures_util::future::{BoxFuture, join_all};
 use http::request::Parts;
 use http::{HeaderMap, Method, Response, StatusCode};
 
@@ -27,7 +27,7 @@ use crate::authorize::Authorizer;
 use crate::body::{self, ResponseBody};
 use crate::client_request::{ClientRequest, FileHints};
 use crate::forward::Forwarder;
-use crate::held_config::HeldConfigs;
+use crate::held_config::{HeldConfigs, RequestHandler};
 use crate::hub::saved::HubDocuments;
 use crate::identify::RequestIdentifier;
 use crate::identify::forget::repositories_with_tag;
@@ -320,6 +320,17 @@ impl Pipeline {
         let hub = self.identifier.hub.as_ref()?;
         let headers = HeaderMap::from_iter([(HUB_URL_HEADER, redact(&hub.url).try_into().ok()?)]);
         Some(Reply::in_memory(StatusCode::OK, headers, ""))
+    }
+}
+
+impl RequestHandler for Pipeline {
+    fn handle<'a>(&'a self, head: Parts, inbound: &'a Inbound) -> BoxFuture<'a, Outcome> {
+        Box::pin(async move { self.produce_outcome(head, None, inbound).await?.1 })
+    }
+
+    fn image_name(&self, request: &ClientRequest) -> String {
+        let names = self.services().blobs.image_names();
+        request.requested_item(names).name
     }
 }
 

@@ -15,7 +15,7 @@ use std::array::from_fn;
 
 use bytemuck::{Zeroable as _, cast, cast_ref};
 
-use crate::{Block, LANES, State};
+use crate::block::{Block, LANES, State};
 
 /// The message schedule: one vector for each of the 64 rounds.
 type Schedule = [Words; 64];

@@ -11,7 +11,7 @@
 use multiversion::multiversion;
 use sha2::block_api::compress256;
 
-use crate::{Block, LANES, State};
+use crate::block::{Block, LANES, State};
 
 /// Returns whether this crate hashes about as fast on this processor as the SHA-256 of aws-lc,
 /// which is written in assembly. To use midstates, an agent must hash with this crate. So where

@@ -15,24 +15,16 @@
 
 #[cfg(all(target_arch = "x86_64", not(target_feature = "avx2")))]
 mod avx2;
+mod block;
 mod compress;
 #[cfg(all(target_arch = "x86_64", not(target_feature = "avx2")))]
 mod sha_ni;
 #[cfg(test)]
 mod tests;
 
+use block::{BLOCK_BYTES, Block, LANES, State};
 pub use compress::is_fast_on_this_cpu;
 use compress::{compress, compress_lanes};
-
-/// The number of slices into which a piece is divided, to be hashed in parallel. With SIMD, each
-/// slice takes one lane of a vector.
-const LANES: usize = 8;
-
-const BLOCK_BYTES: usize = 64;
-
-type Block = [u8; BLOCK_BYTES];
-
-type State = [u32; 8];
 
 /// A state in the byte order of a digest.
 pub type StateBytes = [u8; 32];

@@ -11,7 +11,7 @@ use std::arch::x86_64::{
 use bytemuck::cast;
 
 use crate::avx2::ROUND_CONSTANTS;
-use crate::{Block, LANES, State};
+use crate::block::{Block, LANES, State};
 
 /// One slice's state in the order of the instructions, and its latest sixteen words of the schedule.
 #[derive(Clone, Copy)]

@@ -8,7 +8,7 @@ use tokio::net::UnixStream;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio_util::sync::CancellationToken;
 
-use super::Extractor;
+use super::state::Extractor;
 use crate::plan::UnpackState;
 use crate::unpack::protocol::{Reply, Ticket};
 

@@ -5,7 +5,6 @@ use std::path::PathBuf;
 use std::time::{Duration, SystemTime};
 
 use darter_common::lock::lock;
-use darter_extract::ExtractError;
 use darter_store::DiskSpace;
 use darter_tracker::Digest;
 use tokio::io::AsyncReadExt as _;
@@ -13,8 +12,10 @@ use tokio::time::{sleep, timeout};
 use tokio_util::io::ReaderStream;
 
 use super::agent::Agent;
+use super::error::JobError;
 use super::snapshots::SnapshotWriter;
-use super::{AHEAD_MAX, Extractor, PULLS_MAX, leases, space, sweep};
+use super::state::{AHEAD_MAX, Extractor, PULLS_MAX};
+use super::{leases, space, sweep};
 use crate::containerd::{RuntimeClient, WRITE_BYTES_MAX};
 use crate::image::ImageName;
 use crate::plan::{UnpackPlan, UnpackState, UnpackStep};
@@ -38,33 +39,6 @@ const PULL_END_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How often a job checks whether a pull has ended, or whether the disk is full.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-
-/// The reason that a job has ended early.
-#[derive(Debug, thiserror::Error)]
-pub(super) enum JobError {
-    /// Nothing has failed, but the job is not for this node.
-    #[error("{0}")]
-    Skipped(String),
-    #[error("layer {0} does not match its diff ID in the image's configuration")]
-    DiffIdMismatch(Digest),
-    #[error("layer {0} was not unpacked: {1}")]
-    Layer(Digest, ExtractError),
-    #[error("a call to containerd or its disk failed: {0}")]
-    Runtime(#[from] io::Error),
-}
-
-impl JobError {
-    fn skipped(reason: impl ToString) -> Self {
-        Self::Skipped(reason.to_string())
-    }
-
-    fn too_little_space() -> Self {
-        Self::skipped(
-            "unpacking would leave less free space than unpack.min_free, or less than a tenth of \
-             the inodes free",
-        )
-    }
-}
 
 struct Job<'a> {
     extractor: &'a Extractor,

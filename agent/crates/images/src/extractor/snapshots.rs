@@ -16,9 +16,9 @@ use futures_util::future::try_join_all;
 use tokio::sync::{OnceCell, Semaphore, watch};
 use tokio_util::task::TaskTracker;
 
-use super::Extractor;
 use super::agent::Agent;
-use super::job::JobError;
+use super::error::JobError;
+use super::state::Extractor;
 use crate::containerd::{RuntimeClient, SnapshotFolders};
 use crate::plan::{UnpackState, UnpackStep};
 

@@ -10,7 +10,8 @@ use darter_common::lock::lock;
 use tokio::time::{sleep, timeout};
 
 use super::leases::LeaseView;
-use super::{Extractor, space};
+use super::space;
+use super::state::Extractor;
 use crate::containerd::RuntimeClient;
 
 const INTERVAL: Duration = Duration::from_secs(2);
