@@ -31,7 +31,7 @@ pub mod activation;
 mod back_channel;
 mod blob_reports;
 mod credential_watch;
-mod descriptors;
+pub(crate) mod descriptors;
 pub mod epoch;
 mod fd_passing;
 mod hold_watch;

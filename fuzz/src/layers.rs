@@ -42,7 +42,15 @@ pub(crate) fn check(input: &[u8]) {
             [] => Position::Bottom,
             _ => Position::Upper,
         };
-        if let Ok(layer) = extract(archive.as_slice(), Compression::None, position, folder) {
+        let is_cancelled = false.into();
+        let extracted = extract(
+            &*archive,
+            Compression::None,
+            position,
+            folder,
+            &is_cancelled,
+        );
+        if let Ok(layer) = extracted {
             let _ = layer.inherit_from(folder, &lower_layers);
         }
         lower_layers.insert(0, folder.clone());

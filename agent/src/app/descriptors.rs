@@ -11,7 +11,7 @@ const DESCRIPTORS_NEEDED: u64 = 2 * 1024 + 256 + 2 * 512 + 256;
 
 /// Raises the soft limit to the hard limit, and warns if the hard limit is below
 /// `DESCRIPTORS_NEEDED`.
-pub(super) fn raise_limit() {
+pub(crate) fn raise_limit() {
     let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
     // `current` is the soft limit and `maximum` the hard limit. `None` means unlimited.
     if current != maximum

@@ -11,6 +11,7 @@ use rustix::fs::Mode;
 use tokio::net::{UnixListener, UnixStream};
 use tokio::signal::unix::{SignalKind, signal};
 
+use crate::app::descriptors;
 use crate::app::telemetry::LogHandle;
 
 /// Arguments of `darter extractor`.
@@ -43,6 +44,7 @@ pub(crate) fn leave_network() -> Result<()> {
 /// Serves the agent until SIGTERM or SIGINT.
 pub(crate) async fn run(args: &ExtractorArgs) -> Result<()> {
     let _log = LogHandle::start();
+    descriptors::raise_limit();
     let socket = &args.listen;
     let listener = listen(socket, args.group)
         .await

@@ -210,6 +210,12 @@ fn owner_id(extended: Option<u64>, in_header: io::Result<u64>) -> Result<u32, Ex
         .ok_or(Unsupported("an owner whose ID is too large"))
 }
 
+/// Returns whether a field has only octal digits, and then padding.
+fn is_octal(field: &[u8]) -> bool {
+    let mut padding = field.iter().skip_while(|byte| (b'0'..=b'7').contains(byte));
+    padding.all(|byte| matches!(byte, 0 | b' '))
+}
+
 fn times(header: &Header, pax: &PaxRecords<'_>) -> Result<Timestamps, ExtractError> {
     let whole_seconds = |seconds: u64| Timespec {
         tv_sec: i64::try_from(seconds).unwrap_or(i64::MAX),
@@ -218,11 +224,11 @@ fn times(header: &Header, pax: &PaxRecords<'_>) -> Result<Timestamps, ExtractErr
     let mut accessed = 0;
     if let Some(gnu) = header.as_gnu() {
         // If either field is no number, Go reads both as the beginning of the path.
+        if !is_octal(&gnu.atime) || !is_octal(&gnu.ctime) {
+            return Err(Unsupported("a malformed time"));
+        }
         if gnu.atime[0] != 0 {
             accessed = gnu.atime()?;
-        }
-        if gnu.ctime[0] != 0 {
-            gnu.ctime()?;
         }
     }
     let accessed = pax.time("atime")?.unwrap_or(whole_seconds(accessed));

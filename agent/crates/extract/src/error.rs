@@ -11,6 +11,9 @@ pub enum ExtractError {
     /// The archive exceeds a limit.
     #[error("it has more than {0} {1}")]
     TooLarge(u64, &'static str),
+    /// The caller has stopped the work.
+    #[error("it was cancelled")]
+    Cancelled,
     /// The layer broke off or is damaged, or a file cannot be written.
     #[error(transparent)]
     Io(#[from] io::Error),

@@ -25,6 +25,7 @@ mod tree;
 
 use std::io::Read;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::AtomicBool;
 
 use darter_tracker::Digest;
 
@@ -32,6 +33,7 @@ use self::archive::Archive;
 pub use self::error::ExtractError;
 use self::inherit::ImplicitFolders;
 use self::path::Root;
+use self::stream::ArchiveStream;
 pub use self::stream::Compression;
 pub use self::tree::Position;
 use self::tree::Tree;
@@ -50,8 +52,8 @@ pub struct Extracted {
 }
 
 /// Extracts `blob` into the empty `folder`, which nobody else may change meanwhile. Blocks until it
-/// has read all of `blob`. The caller must compare the diff ID, and then call
-/// [`Extracted::inherit_from`].
+/// has read all of `blob`, or `is_cancelled` is set. The caller must compare the diff ID, and then
+/// call [`Extracted::inherit_from`].
 ///
 /// # Errors
 /// See [`ExtractError`].
@@ -60,9 +62,10 @@ pub fn extract(
     compression: Compression,
     position: Position,
     folder: &Path,
+    is_cancelled: &AtomicBool,
 ) -> Result<Extracted, ExtractError> {
     let mut tree = Tree::new(Root::open(folder)?, position);
-    let (diff_id, archive_bytes) = stream::inflate_and_hash(blob, compression, |stream| {
+    let write_entries = |stream: &mut ArchiveStream| {
         let mut archive = Archive::new(stream);
         for _ in 0..=ENTRIES_MAX {
             match archive.next_entry()? {
@@ -71,7 +74,9 @@ pub fn extract(
             }
         }
         Err(ExtractError::TooLarge(ENTRIES_MAX, "entries"))
-    })?;
+    };
+    let (diff_id, archive_bytes) =
+        stream::inflate_and_hash(blob, compression, is_cancelled, write_entries)?;
     Ok(Extracted {
         diff_id,
         archive_bytes,

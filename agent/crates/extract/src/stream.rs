@@ -5,6 +5,7 @@
 
 use std::io::{self, BufRead, BufReader, Read};
 use std::panic::resume_unwind;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::thread;
 
@@ -47,6 +48,7 @@ pub(crate) struct ArchiveStream {
 pub(crate) fn inflate_and_hash(
     blob: impl Read + Send,
     compression: Compression,
+    is_cancelled: &AtomicBool,
     consume: impl FnOnce(&mut ArchiveStream) -> Result<(), ExtractError>,
 ) -> Result<(Digest, u64), ExtractError> {
     let (free_sender, free) = sync_channel(BUFFER_COUNT);
@@ -59,7 +61,9 @@ pub(crate) fn inflate_and_hash(
     thread::scope(|scope| {
         let inflater = thread::Builder::new()
             .name("inflate".to_owned())
-            .spawn_scoped(scope, || inflate(blob, compression, free, inflated_sender));
+            .spawn_scoped(scope, || {
+                inflate(blob, compression, is_cancelled, free, inflated_sender)
+            });
         // If a thread cannot start, dropping the stream ends the other one.
         let mut stream = ArchiveStream {
             hashed,
@@ -89,6 +93,7 @@ pub(crate) fn inflate_and_hash(
 fn inflate(
     blob: impl Read,
     compression: Compression,
+    is_cancelled: &AtomicBool,
     free: Receiver<Vec<u8>>,
     inflated: SyncSender<Vec<u8>>,
 ) -> Result<u64, ExtractError> {
@@ -101,6 +106,10 @@ fn inflate(
     };
     let mut length = 0;
     for mut buffer in free {
+        // The bytes that have arrived may inflate to gigabytes.
+        if is_cancelled.load(Ordering::Relaxed) {
+            return Err(ExtractError::Cancelled);
+        }
         fill(&mut buffer, &mut archive)?;
         length += buffer.len() as u64;
         if length > ARCHIVE_BYTES_MAX {

@@ -11,6 +11,8 @@ use tempfile::TempDir;
 
 use super::*;
 
+static GO_ON: AtomicBool = AtomicBool::new(false);
+
 /// Returns a header and its padded content. For a link, `content` is the target.
 fn entry(kind: EntryType, name: &str, content: &[u8]) -> Vec<u8> {
     let is_link = kind.is_symlink() || kind.is_hard_link();
@@ -43,7 +45,13 @@ fn pax(records: &str) -> Vec<u8> {
 fn extracted(entries: &[Vec<u8>]) -> (TempDir, Result<Extracted, ExtractError>) {
     let folder = TempDir::new().unwrap();
     let archive = entries.concat();
-    let result = extract(&*archive, Compression::None, Position::Upper, folder.path());
+    let result = extract(
+        &*archive,
+        Compression::None,
+        Position::Upper,
+        folder.path(),
+        &GO_ON,
+    );
     (folder, result)
 }
 
@@ -67,13 +75,29 @@ fn each_compression_gives_the_same_files_and_diff_id() {
         (Compression::Zstd, &zstd),
     ] {
         let folder = TempDir::new().unwrap();
-        let run = |blob: &[u8]| extract(blob, compression, Position::Bottom, folder.path());
+        let run = |blob: &[u8]| extract(blob, compression, Position::Bottom, folder.path(), &GO_ON);
         assert!(run(&blob[..blob.len() / 2]).is_err(), "{compression:?}");
         let whole = run(blob).unwrap();
         assert_eq!(whole.diff_id, sha256(&archive));
         assert_eq!(whole.archive_bytes, archive.len() as u64);
         assert!(fs::read(folder.path().join("a/b")).unwrap() == content);
     }
+}
+
+#[test]
+fn a_cancelled_extraction_writes_no_more() {
+    let folder = TempDir::new().unwrap();
+    let archive = file("a", b"abc");
+    let cancelled = AtomicBool::new(true);
+    let result = extract(
+        &*archive,
+        Compression::None,
+        Position::Upper,
+        folder.path(),
+        &cancelled,
+    );
+    assert!(matches!(result, Err(ExtractError::Cancelled)));
+    assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 0);
 }
 
 #[test]
@@ -103,6 +127,13 @@ fn an_unusual_archive_is_refused_with_its_reason() {
     let link = entry(EntryType::Symlink, "link", b"..");
     let mut damaged = file("a", b"");
     damaged[0] = b'b';
+    let mut signed_time = Header::new_gnu();
+    signed_time.set_size(0);
+    signed_time.as_gnu_mut().unwrap().atime[..2].copy_from_slice(b"+1");
+    signed_time.set_mode(0);
+    signed_time.set_uid(0);
+    signed_time.set_gid(0);
+    signed_time.set_cksum();
     for (entries, reason) in [
         (vec![file("a/../../b", b"")], "`..`"),
         (vec![entry(EntryType::Link, "a", b"../b")], "`..`"),
@@ -119,6 +150,7 @@ fn an_unusual_archive_is_refused_with_its_reason() {
         (vec![entry(EntryType::XGlobalHeader, "a", b"")], "type"),
         (vec![vec![0; 512], file("a", b"")], "empty block"),
         (vec![damaged], "damaged"),
+        (vec![signed_time.as_bytes().to_vec()], "malformed time"),
     ] {
         let error = extracted(&entries).1.unwrap_err().to_string();
         assert!(error.contains(reason), "{reason}: {error}");

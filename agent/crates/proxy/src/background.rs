@@ -30,4 +30,10 @@ impl BackgroundTasks {
             tasks.spawn(work.in_current_span());
         }
     }
+
+    /// Waits for the work that has been started. Dropping the future aborts that work.
+    pub(crate) async fn finish(&self) {
+        let mut tasks = std::mem::take(&mut *lock(&self.tasks));
+        while tasks.join_next().await.is_some() {}
+    }
 }

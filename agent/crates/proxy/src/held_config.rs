@@ -18,9 +18,10 @@ use darter_common::registry::{RegistryPath, Resource};
 use darter_common::runtime::Runtime;
 use darter_images::{ImageName, Images, LayerStream, PullLayers, UnpackPlan, WaitingPull};
 use darter_tracker::{Digest, TaskId};
-use darter_upstream::has_content_encoding;
+use darter_upstream::content_range;
 use futures_util::future::BoxFuture;
 use futures_util::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};
+use http::header::RANGE;
 use http::request::Parts;
 use http::{Method, StatusCode, Uri};
 use http_body_util::BodyExt as _;
@@ -44,10 +45,13 @@ const MANIFEST_TTL: Duration = Duration::from_secs(30);
 /// unpacks further images itself.
 const PULLS_MAX: NonZeroUsize = NonZeroUsize::new(64).unwrap();
 
-/// The time between two bytes of a held configuration. containerd cancels a pull that gets nothing
-/// for `image_pull_progress_timeout`, which is at least a minute by default. The wait ends with the
-/// last byte, after over half an hour for a configuration of 1 KiB.
-const BYTE_INTERVAL: Duration = Duration::from_secs(2);
+/// How long a configuration is held back at most, if it has the bytes for that.
+const HOLD_MAX: Duration = Duration::from_secs(3600);
+
+/// The range of the time between two bytes of a held configuration. containerd cancels a pull that
+/// gets nothing for `image_pull_progress_timeout`, which is at least a minute by default.
+const BYTE_INTERVAL_MIN: Duration = Duration::from_secs(2);
+const BYTE_INTERVAL_MAX: Duration = Duration::from_secs(20);
 
 /// What a held pull needs of the pipeline.
 pub(crate) trait RequestHandler: Send + Sync {
@@ -108,6 +112,11 @@ impl HeldConfigs {
         })
     }
 
+    /// Waits until containerd has the layers that its pulls have skipped.
+    pub(crate) async fn finish(&self) {
+        self.extractions.finish().await;
+    }
+
     /// Remembers a manifest, or holds back its configuration. Leaves any other reply as it is.
     pub(crate) async fn inspect(
         &self,
@@ -117,6 +126,8 @@ impl HeldConfigs {
     ) -> Option<()> {
         let repository = client_request.client_repository_name()?;
         let path = RegistryPath::parse(client_request.requested_url.path())?;
+        let name = request.pipeline.image_name(client_request);
+        let unpacker = self.images.unpacker();
         match path.resource {
             Resource::Tag(_) | Resource::ManifestByDigest(_) => {
                 let host = client_request.named_server.authority();
@@ -128,6 +139,7 @@ impl HeldConfigs {
                     digest: sha256(&bytes),
                     manifest,
                 };
+                unpacker.forget_pull(&name);
                 self.manifests.insert((repository, config), given.into());
             }
             Resource::Blob(config) => {
@@ -135,8 +147,6 @@ impl HeldConfigs {
                 let bytes = read_small_body(reply).await?;
                 let task_of = |digest| Some(TaskId::blob(digest));
                 let plan = UnpackPlan::new(given.name.clone(), &given.manifest, &bytes, task_of);
-                let name = request.pipeline.image_name(client_request);
-                let unpacker = self.images.unpacker();
                 let plan = plan.inspect_err(|error| unpacker.record_unsuited(&name, error));
                 let pull = WaitingPull {
                     plan: plan.ok()?,
@@ -162,7 +172,10 @@ impl HeldConfigs {
 async fn read_small_body(reply: &mut Reply) -> Option<Bytes> {
     let response = &mut reply.response;
     let length = response.body().size_hint().exact()?;
-    if response.status() != StatusCode::OK || length > MANIFEST_BYTES_MAX as u64 {
+    // A containerd that fetches in parts asks for the range `0-`.
+    let is_whole = response.status() == StatusCode::OK
+        || content_range(response.headers()) == Some((0..length, length));
+    if !is_whole || length > MANIFEST_BYTES_MAX as u64 {
         return None;
     }
     let collected = response.body_mut().collect().await;
@@ -175,37 +188,39 @@ async fn read_small_body(reply: &mut Reply) -> Option<Bytes> {
 /// Sends `bytes` one by one, and the rest once `may_go_on` changes or loses its sender.
 fn trickle(bytes: Bytes, may_go_on: watch::Receiver<bool>) -> ResponseBody {
     let length = bytes.len() as u64;
-    let chunks = stream::unfold((bytes, may_go_on), async |(mut rest, mut may_go_on)| {
-        if rest.is_empty() {
-            return None;
-        }
-        let count = match timeout(BYTE_INTERVAL, may_go_on.changed()).await {
-            Ok(_) => rest.len(),
-            Err(_) => 1,
-        };
-        Some((Ok(rest.split_to(count)), (rest, may_go_on)))
-    });
+    let interval = (HOLD_MAX / length.max(1) as u32).clamp(BYTE_INTERVAL_MIN, BYTE_INTERVAL_MAX);
+    let chunks = stream::unfold(
+        (bytes, may_go_on),
+        move |(mut rest, mut may_go_on)| async move {
+            if rest.is_empty() {
+                return None;
+            }
+            let count = match timeout(interval, may_go_on.changed()).await {
+                Ok(_) => rest.len(),
+                Err(_) => 1,
+            };
+            Some((Ok(rest.split_to(count)), (rest, may_go_on)))
+        },
+    );
     body::streamed(chunks, Some(length))
 }
 
 impl RuntimeRequest {
     async fn open_layer(&self, digest: Digest) -> io::Result<LayerStream> {
         let mut head = self.head.clone();
+        head.headers.remove(RANGE);
         head.uri = with_digest(&head.uri, digest).ok_or(io::ErrorKind::InvalidInput)?;
         let reply = self.pipeline.handle(head, &self.inbound).await;
         let reply = reply.map_err(|failure| match failure.status() {
             Some(status) => io::Error::other(format!("its request got {status}")),
             None => io::Error::other("the agent has refused its request"),
         })?;
-        // The agent has checked the digest of no other response.
-        let response = reply.response;
-        if response.status() != StatusCode::OK || has_content_encoding(response.headers()) {
-            return Err(io::Error::other("the agent does not serve it"));
-        }
-        if let ServedFrom::Swarm(Some(task)) = reply.served_from {
-            lock(&self.tasks).insert(digest, task);
-        }
-        let chunks = response.into_data_stream();
+        // Only the swarm is sure to check the digest, and to keep the layer for containerd.
+        let ServedFrom::Swarm(Some(task)) = reply.served_from else {
+            return Err(io::Error::other("it bypasses the swarm"));
+        };
+        lock(&self.tasks).insert(digest, task);
+        let chunks = reply.response.into_data_stream();
         Ok(chunks.map_err(io::Error::other).boxed())
     }
 }
@@ -235,6 +250,17 @@ mod tests {
 
     use super::*;
 
+    #[tokio::test]
+    async fn a_range_counts_only_if_it_is_the_whole_body() {
+        for (range, expected) in [("bytes 0-2/3", Some("abc")), ("bytes 0-2/4", None)] {
+            let headers = [(http::header::CONTENT_RANGE, range.try_into().unwrap())];
+            let status = StatusCode::PARTIAL_CONTENT;
+            let mut reply = Reply::in_memory(status, headers.into_iter().collect(), "abc");
+            assert_eq!(read_small_body(&mut reply).await, expected.map(Bytes::from));
+            assert_eq!(reply.response.collect().await.unwrap().to_bytes(), "abc");
+        }
+    }
+
     #[tokio::test(start_paused = true)]
     async fn a_held_configuration_trickles_until_it_is_released() {
         let (may_go_on, receiver) = watch::channel(false);
@@ -246,6 +272,6 @@ mod tests {
         may_go_on.send_replace(true);
         assert_eq!(chunks.try_next().await.unwrap().unwrap(), "cde");
         assert!(chunks.next().await.is_none());
-        assert_eq!(began.elapsed(), 2 * BYTE_INTERVAL);
+        assert_eq!(began.elapsed(), 2 * BYTE_INTERVAL_MAX);
     }
 }

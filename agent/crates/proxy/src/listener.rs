@@ -369,6 +369,9 @@ impl Proxy {
                 while let Some(result) = connections.join_next().await {
                     result.unwrap_or_else(|error| clients::log_panic(&error));
                 }
+                if let Some(held_configs) = &self.held_configs {
+                    held_configs.finish().await;
+                }
             };
             let stopping = self.transfers.stopping.cancelled();
             let has_drain_timed_out = tokio::select! {

@@ -35,7 +35,7 @@ const JOB_TIMEOUT: Duration = Duration::from_secs(3600);
 const LEASE_EXPIRY_DELAY: Duration = Duration::from_secs(10 * 60);
 
 /// How long a released pull has to take over its snapshots, before its layers are copied.
-const PULL_END_TIMEOUT: Duration = Duration::from_secs(2);
+const PULL_END_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How often a job checks whether a pull has ended, or whether the disk is full.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -95,7 +95,7 @@ async fn execute(
     let work = async {
         match purpose {
             Purpose::Pull { config } => job.extract_for_pull(&writer, config).await,
-            Purpose::StoreLayers { manifest, first } => job.store_skipped(manifest, first).await,
+            Purpose::StoreLayers { manifest } => job.store_skipped(manifest).await,
             Purpose::Preheat(limits) => job.extract_ahead(&writer, limits).await,
             Purpose::Rollout(limits) => {
                 job.check_container_uses(&plan.name).await?;
@@ -125,7 +125,7 @@ impl Job<'_> {
         }
         let is_busy =
             |_| JobError::Skipped(format!("{PULLS_MAX} other pulls were being extracted"));
-        let _permit = self.extractor.pull_permits.try_acquire().map_err(is_busy)?;
+        let permit = self.extractor.pull_permits.try_acquire().map_err(is_busy)?;
         let first = self.first_missing_snapshot().await?;
         if first == self.steps.len() {
             return Ok(());
@@ -133,25 +133,32 @@ impl Job<'_> {
         self.create_lease(&self.lease_id, JOB_TIMEOUT).await?;
         writer.write_from(first, PULL_LAYERS_AT_ONCE).await?;
         self.agent.report(UnpackState::Done);
-        let _ = timeout(PULL_END_TIMEOUT, self.wait_for_pull_to_end(config)).await;
+        drop(permit);
+        let _ = timeout(PULL_END_TIMEOUT, self.wait_for_pull_to_end()).await;
         Ok(())
     }
 
-    async fn wait_for_pull_to_end(&self, config: Digest) -> io::Result<()> {
+    /// Waits until the image itself keeps its snapshots, so that the job's lease may go.
+    async fn wait_for_pull_to_end(&self) -> io::Result<()> {
         loop {
             sleep(POLL_INTERVAL).await;
-            let leases = sweep::unused_leases(self.extractor, &self.runtime).await?;
-            if self.runtime.has_blob(config).await? && !leases.may_be_pulling() {
+            let pulled = self.runtime.top_snapshots_of_pulled_images().await?;
+            if pulled.contains(&self.top_snapshot()) {
                 return Ok(());
             }
         }
     }
 
-    async fn store_skipped(&self, manifest: Digest, first: usize) -> Result<(), JobError> {
+    fn top_snapshot(&self) -> Digest {
+        // A valid plan has a layer.
+        self.steps[self.steps.len() - 1].chain_id
+    }
+
+    async fn store_skipped(&self, manifest: Digest) -> Result<(), JobError> {
         // With `discard_unpacked_layers`, the manifest refers to no layer.
         let kept = self.runtime.blobs_kept_by(manifest).await?;
         self.create_lease(&self.lease_id, JOB_TIMEOUT).await?;
-        for (index, step) in self.steps.iter().enumerate().skip(first) {
+        for (index, step) in self.steps.iter().enumerate() {
             // containerd fetches a layer without a snapshot itself.
             if kept.contains(&step.blob_digest) && self.runtime.has_snapshot(step.chain_id).await? {
                 self.store_layer(index).await?;
@@ -187,7 +194,7 @@ impl Job<'_> {
         let is_busy = |_| JobError::Skipped(format!("{AHEAD_MAX} images are waiting already"));
         let _permit = extractor.ahead_permits.try_acquire().map_err(is_busy)?;
         let _turn = extractor.ahead_turn.lock().await;
-        let top = self.steps[self.steps.len() - 1].chain_id;
+        let top = self.top_snapshot();
         let pulled = self.runtime.top_snapshots_of_pulled_images().await?;
         if pulled.contains(&top) {
             return Ok(());

@@ -73,7 +73,7 @@ impl LeaseView {
     }
 
     /// Returns whether another program has a lease that is younger than `PULL_AGE_MAX`.
-    pub(super) fn may_be_pulling(&self) -> bool {
+    fn may_be_pulling(&self) -> bool {
         self.leases.iter().any(|lease| {
             let prefixes = [IMAGE_PREFIX, WORK_PREFIX, PULL_PREFIX];
             let is_own = prefixes.iter().any(|prefix| lease.id.starts_with(prefix));

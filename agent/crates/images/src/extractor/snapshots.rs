@@ -10,6 +10,8 @@ use std::net::Shutdown;
 use std::os::unix::fs::{MetadataExt as _, chown};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use darter_extract::{ExtractError, Extracted, Position};
 use futures_util::future::try_join_all;
@@ -120,14 +122,19 @@ impl<'a> SnapshotWriter<'a> {
             tokio::try_join!(self.agent.request_layer(index), scratch_folder)?;
         let connection = connection.into_std()?;
         connection.set_nonblocking(false)?;
-        let _interrupt = InterruptOnDrop(connection.try_clone()?);
+        let is_cancelled = Arc::<AtomicBool>::default();
+        let _interrupt = InterruptOnDrop {
+            connection: connection.try_clone()?,
+            is_cancelled: is_cancelled.clone(),
+        };
         let blob = WholeBlob(connection.take(step.layer.length));
         let compression = step.compression;
         let position = step.parent.map_or(Position::Bottom, |_| Position::Upper);
         let folder = scratch_folder.join(index.to_string());
         let extract = move || {
             fs::create_dir(&folder)?;
-            let extracted = darter_extract::extract(blob, compression, position, &folder)?;
+            let extracted =
+                darter_extract::extract(blob, compression, position, &folder, &is_cancelled)?;
             Ok((folder, extracted))
         };
         let (folder, extracted) = self.on_thread(step, extract).await?;
@@ -173,12 +180,16 @@ fn move_into_snapshot(
     Ok(fs::rename(folder, &snapshot.own)?)
 }
 
-/// Ends a thread's wait for a layer when its job is cancelled.
-struct InterruptOnDrop(UnixStream);
+/// Stops a layer's threads when its job is cancelled, whether they wait or work.
+struct InterruptOnDrop {
+    connection: UnixStream,
+    is_cancelled: Arc<AtomicBool>,
+}
 
 impl Drop for InterruptOnDrop {
     fn drop(&mut self) {
-        let _ = self.0.shutdown(Shutdown::Both);
+        self.is_cancelled.store(true, Ordering::Relaxed);
+        let _ = self.connection.shutdown(Shutdown::Both);
     }
 }
 

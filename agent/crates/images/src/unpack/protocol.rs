@@ -39,9 +39,9 @@ pub(crate) struct Ticket(pub(crate) u64);
 pub(crate) enum Purpose {
     /// containerd is pulling the image, and waits for this configuration.
     Pull { config: Digest },
-    /// That pull has skipped layers, from this index on. Its content store gets those that
-    /// `manifest` keeps from the garbage collector.
-    StoreLayers { manifest: Digest, first: usize },
+    /// That pull has skipped layers. containerd's content store gets those that `manifest` keeps
+    /// from the garbage collector.
+    StoreLayers { manifest: Digest },
     /// A preheat or `hold` wants the image unpacked ahead of its pull.
     Preheat(AheadLimits),
     /// Likewise, but only if a container uses another image of the repository.

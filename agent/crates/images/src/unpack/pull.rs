@@ -2,7 +2,7 @@
 
 use std::io;
 use std::path::Path;
-use std::sync::OnceLock;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use darter_tracker::{Digest, TaskId};
@@ -55,8 +55,17 @@ impl Unpacker {
     /// has had to unpack it.
     #[must_use]
     pub fn recent_pulls(&self) -> Vec<(String, Option<String>)> {
+        // Later pulls have gone unrecorded.
+        if !self.has_extractor() {
+            return Vec::new();
+        }
         let pulls = self.recent_pulls.lock();
         Vec::from_iter(pulls.iter().map(|(name, why)| (name.clone(), why.clone())))
+    }
+
+    /// Forgets how an image's previous pull went, because another one begins.
+    pub fn forget_pull(&self, image: &str) {
+        self.recent_pulls.lock().pop(image);
     }
 
     /// Extracts the image, and sets `may_go_on` once the snapshots exist or the extractor has
@@ -69,15 +78,15 @@ impl Unpacker {
         may_go_on: watch::Sender<bool>,
     ) {
         let Ok(socket) = self.socket() else { return };
-        let first_missing = OnceLock::new();
+        let has_begun = AtomicBool::new(false);
         let finish = |state: &UnpackState| {
-            let was_unpacked = *state == UnpackState::Done && first_missing.get().is_none();
+            let was_unpacked = *state == UnpackState::Done && !has_begun.load(Ordering::Relaxed);
             if !may_go_on.send_replace(true) && !was_unpacked {
                 self.record(&pull.name, state);
             }
         };
         let report = |state: &UnpackState| match state {
-            UnpackState::Working { done, .. } => _ = first_missing.set(*done),
+            UnpackState::Working { .. } => has_begun.store(true, Ordering::Relaxed),
             UnpackState::Waiting => {}
             _ => finish(state),
         };
@@ -90,13 +99,13 @@ impl Unpacker {
             result = run_job(socket, &pull.plan, purpose, &open, report) => {
                 result.err().map(|error| error.to_string())
             }
-            true = abandoned => Some("the pull has stopped waiting".to_owned()),
+            true = abandoned => Some("the pull was cancelled, or has waited too long".to_owned()),
         };
         if let Some(reason) = failure {
             finish(&UnpackState::Failed(reason).with_sanitized_reason());
         }
-        if let Some(first) = first_missing.get() {
-            self.store_layers(socket, pull, *first, layers).await;
+        if has_begun.into_inner() {
+            self.store_layers(socket, pull, layers).await;
         }
     }
 
@@ -119,13 +128,7 @@ impl Unpacker {
     }
 
     /// Without its layers, containerd cannot export an image, and peers cannot read them there.
-    async fn store_layers(
-        &self,
-        socket: &Path,
-        pull: &WaitingPull,
-        first: usize,
-        layers: &dyn PullLayers,
-    ) {
+    async fn store_layers(&self, socket: &Path, pull: &WaitingPull, layers: &dyn PullLayers) {
         let open = |layer: &PlannedLayer| {
             let digest = *layer.task.digest();
             let length = layer.length;
@@ -141,16 +144,21 @@ impl Unpacker {
             .boxed()
         };
         let manifest = pull.manifest;
-        let purpose = Purpose::StoreLayers { manifest, first };
+        let purpose = Purpose::StoreLayers { manifest };
         let deadline = Instant::now() + RESTART_TIMEOUT;
         let reason = loop {
-            match run_job(socket, &pull.plan, purpose, &open, |_| {}).await {
-                Ok(UnpackState::Skipped(reason) | UnpackState::Failed(reason)) => break reason,
-                Ok(_) => return,
+            let absence = match run_job(socket, &pull.plan, purpose, &open, |_| {}).await {
+                Ok(UnpackState::Failed(reason)) => break reason,
                 Err(error @ ClientError::Layer(_)) => break error.to_string(),
-                Err(error) if Instant::now() > deadline => break error.to_string(),
-                Err(_) => sleep(RETRY_DELAY).await,
+                // containerd is away.
+                Ok(UnpackState::Skipped(reason)) => reason,
+                Err(error) => error.to_string(),
+                Ok(_) => return,
+            };
+            if Instant::now() > deadline {
+                break absence;
             }
+            sleep(RETRY_DELAY).await;
         };
         let image = &pull.name;
         tracing::warn!(%image, reason, "containerd may lack layers, and then cannot export it");
