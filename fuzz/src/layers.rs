@@ -44,7 +44,7 @@ pub(crate) fn check(input: &[u8]) {
         };
         let is_cancelled = false.into();
         let extracted = extract(
-            &*archive,
+            archive.as_slice(),
             Compression::None,
             position,
             folder,
