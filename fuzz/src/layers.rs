@@ -79,7 +79,7 @@ fn stage(top: &Path) -> PathBuf {
     top.join("u/".repeat(CLIMBS_MAX))
 }
 
-/// Describes all files below `top`, except the layers. A new hard link shows in a file's link count.
+/// Describes all files below `top`, except the layers. A new hard link shows in a link count.
 fn describe_outside(top: &Path, layers: &[PathBuf]) -> BTreeMap<PathBuf, String> {
     let mut files = BTreeMap::new();
     let mut unread = vec![top.to_owned()];

@@ -22,8 +22,8 @@ const NAMES_MAX: usize = 6;
 /// The limit on the `..` in a path. Further ones are dropped.
 const CLIMBS_PER_PATH_MAX: usize = 2;
 
-/// How many folders a script would climb if nothing confined it. Each entry can get further than the
-/// previous one by the `..` of a symbolic link, by its own, and by a whiteout for `..`.
+/// How many folders a script would climb if nothing confined it. Each entry can get further than
+/// the last by the `..` of a symbolic link, by its own, and by a whiteout for `..`.
 pub(super) const CLIMBS_MAX: usize = LINES_MAX * (2 * CLIMBS_PER_PATH_MAX + 1);
 
 /// The bytes with a fixed meaning. Any other byte stands for one of these names too.

@@ -68,8 +68,8 @@ pub(crate) async fn ahead(world: &mut World) -> Result<String> {
     let both = [old_snapshots.as_slice(), &new_snapshots].concat();
     second.wait_for_snapshots(&both).await?;
 
-    // A full disk ends the leases, even during a pull, which this lease looks like to the extractor.
-    // The pulled image stays.
+    // A full disk ends the leases, even during a pull. The pulled image stays. To the extractor,
+    // this lease is a pull.
     let pull = second.ctr(["leases", "create", "--id", "pull"]);
     pull.output().await?;
     restart(&mut cluster.agents[1], json!({"min_free": "100%"})).await?;

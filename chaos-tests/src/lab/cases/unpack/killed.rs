@@ -45,7 +45,7 @@ pub(crate) async fn killed(world: &mut World) -> Result<String> {
     Ok(format!("{kills}; all files right, and nothing left"))
 }
 
-/// Kills the extractor once containerd has `stored` items. Returns whether it had unpacked the image.
+/// Kills the extractor when containerd has `stored` items. Returns whether the pull was extracted.
 async fn pull_and_kill(node: &mut UnpackNode, pushed: &Pushed, stored: usize) -> Result<bool> {
     let Pushed { name, image } = pushed;
     let pull = node.pull(name, None);

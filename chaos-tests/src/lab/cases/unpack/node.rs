@@ -141,7 +141,7 @@ impl UnpackNode {
     pub(super) async fn reason_for_fallback(&self, name: &str) -> Result<Option<String>> {
         let why = self.host.run(&self.darter).args(["why", name]);
         let why = why.finish().await?;
-        let own = why.stdout.split("On ").filter(|statement| {
+        let mut own = why.stdout.split("On ").filter(|statement| {
             let nodes = statement.split(" it ").next();
             nodes.is_some_and(|nodes| nodes.contains(&self.host.name))
         });
@@ -149,7 +149,7 @@ impl UnpackNode {
             Some((_, reason)) => Some(reason.lines().next().map(str::to_owned)),
             None => statement.contains("extracted while").then_some(None),
         };
-        let verdict = own.filter_map(verdict).next();
+        let verdict = own.find_map(verdict);
         verdict.with_context(|| format!("nobody has unpacked it on {}: {why:?}", self.host.name))
     }
 

@@ -1,5 +1,5 @@
-//! Seeded random layers. The extractor must accept the *ordinary* ones, which keep to the rules that
-//! builders follow. *Wild* ones keep to none, so it may decline them, and containerd may refuse them.
+//! Seeded random layers. The extractor must accept the *ordinary* ones, which keep to the rules of
+//! builders. *Wild* ones keep to none, so it may decline them, and containerd may refuse them.
 
 use std::collections::BTreeMap;
 
