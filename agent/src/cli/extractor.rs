@@ -31,7 +31,8 @@ pub struct ExtractorArgs {
 
 fn parse_group(text: &str) -> Result<u32, &'static str> {
     let by_name = || uzers::get_group_by_name(text).map(|group| group.gid());
-    text.parse().ok().or_else(by_name).ok_or("no such group")
+    let group = text.parse().ok().or_else(by_name);
+    group.ok_or("no such group: name the agent's group with --group")
 }
 
 /// Enters an empty network namespace. It applies to the calling thread and its later threads, so

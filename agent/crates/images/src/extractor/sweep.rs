@@ -21,11 +21,19 @@ const SWEEP_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Never returns.
 pub(super) async fn run(extractor: Arc<Extractor>) {
+    let mut logged_reason = None;
     loop {
         sleep(INTERVAL).await;
-        let Ok((runtime, folder)) = extractor.connect().await else {
-            continue;
+        let (runtime, folder) = match extractor.connect().await {
+            Ok(connected) => connected,
+            Err(reason) => {
+                if logged_reason.replace(reason.clone()).as_ref() != Some(&reason) {
+                    tracing::warn!(reason, "nothing can be extracted");
+                }
+                continue;
+            }
         };
+        logged_reason = None;
         while let Ok(Ok(())) = timeout(SWEEP_TIMEOUT, sweep(&extractor, &runtime, &folder)).await {
             sleep(INTERVAL).await;
         }

@@ -95,16 +95,18 @@ impl Unpacker {
             config: pull.config,
         };
         let abandoned = may_go_on.closed().map(|()| !*may_go_on.borrow());
-        let failure = tokio::select! {
-            result = run_job(socket, &pull.plan, purpose, &open, report) => {
-                result.err().map(|error| error.to_string())
-            }
-            true = abandoned => Some("the pull was cancelled, or has waited too long".to_owned()),
-        };
-        if let Some(reason) = failure {
-            finish(&UnpackState::Failed(reason).with_sanitized_reason());
+        let mut is_done = false;
+        tokio::select! {
+            result = run_job(socket, &pull.plan, purpose, &open, report) => match result {
+                Ok(state) => is_done = state == UnpackState::Done,
+                Err(error) => {
+                    finish(&UnpackState::Failed(error.to_string()).with_sanitized_reason());
+                }
+            },
+            true = abandoned => tracing::info!(image = pull.name, "the pull has stopped waiting"),
         }
-        if has_begun.into_inner() {
+        // A pull also skips the snapshots that a failed job, or an earlier pull's, has committed.
+        if is_done || has_begun.into_inner() {
             self.store_layers(socket, pull, layers).await;
         }
     }
