@@ -29,7 +29,7 @@ fn entry(kind: EntryType, name: &str, content: &[u8]) -> Vec<u8> {
         header.set_link_name_literal(content).unwrap();
     }
     header.set_cksum();
-    let mut bytes = [header.as_bytes(), if is_link { &[] } else { content }].concat();
+    let mut bytes = [&header.as_bytes()[..], if is_link { &[] } else { content }].concat();
     bytes.resize(bytes.len().next_multiple_of(512), 0);
     bytes
 }

@@ -295,7 +295,7 @@ mod tests {
     /// configuration.
     fn plan(change: impl FnOnce(&mut Value, &mut Value)) -> Result<UnpackPlan, PlanError> {
         let entry = |kind, letter| json!({"mediaType": kind, "digest": digest(letter), "size": 9});
-        let layers = [0, 1, 2].map(|at| entry(LAYER_TYPES[at], "1"));
+        let layers = [0, 1, 2].map(|at| entry(LAYER_TYPES[at].0, "1"));
         let mut manifest = json!({"config": entry(OCI_CONFIG, "0"), "layers": layers});
         let rootfs = json!({"diff_ids": (["a", "b", "c"].map(digest))});
         let mut config = json!({"os": "linux", "architecture": "amd64", "rootfs": rootfs});
@@ -340,7 +340,7 @@ mod tests {
 
     #[test]
     fn malformed_and_unsupported_images_are_refused() {
-        let encrypted = format!("{}+encrypted", LAYER_TYPES[1]);
+        let encrypted = format!("{}+encrypted", LAYER_TYPES[1].0);
         for (key, value) in [
             ("urls", json!(["https://r.example/"])),
             ("mediaType", json!(encrypted)),

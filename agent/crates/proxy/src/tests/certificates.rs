@@ -90,7 +90,7 @@ async fn only_clients_on_the_node_have_the_certificates_rights() {
             let remote = proxy
                 .proxy
                 .pipeline
-                .serve(head, None, &Inbound::default())
+                .serve(head, None, &Inbound::default(), None)
                 .await;
             assert!(remote.status().is_server_error(), "{path}");
         }

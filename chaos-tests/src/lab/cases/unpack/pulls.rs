@@ -5,6 +5,7 @@ use serde_json::json;
 
 use super::node::{DEADLINE, NodeKind, UnpackNode};
 use super::site::{FAST_MEGABITS, Pushed, SLOW_MEGABITS, push, push_runnable, start_nodes};
+use crate::lab::agent::LabAgent;
 use crate::lab::cri::PullSecret;
 use crate::lab::image::{LabImage, LayerFormat};
 use crate::lab::registry::{LabRegistry, PASSWORD, RegistryAccess, USER};
@@ -32,7 +33,7 @@ pub(crate) async fn pulls(world: &mut World) -> Result<String> {
         NodeKind::Discarding,
         NodeKind::Extracting,
     ];
-    let (_cluster, nodes) = start_nodes(world, &hosts, &registry, kinds, &json!({})).await?;
+    let (cluster, nodes) = start_nodes(world, &hosts, &registry, kinds, &json!({})).await?;
     let [first, discarding, late] = &nodes;
     let gzip = push_runnable(world, &registry, "gzip", LayerFormat::Gzip).await?;
     let zstd = push_runnable(world, &registry, "zstd", LayerFormat::Zstd).await?;
@@ -54,6 +55,7 @@ pub(crate) async fn pulls(world: &mut World) -> Result<String> {
     ensure!(copies <= COPIES_MAX, "the registry sent {copies:.3} copies");
 
     pull_twins_at_once(world, &registry, first).await?;
+    pull_through_hand_over(world, &registry, first, &cluster.agents[0]).await?;
 
     registry.kill().await?;
     check_strangers_are_refused(late, &zstd).await?;
@@ -67,7 +69,7 @@ pub(crate) async fn pulls(world: &mut World) -> Result<String> {
     let has_layer = layers.any(|layer| discarding.has_blob(layer));
     ensure!(!has_layer, "a containerd that discards layers has got one");
     Ok(format!(
-        "gzip, zstd, two at once and in an outage; registry {copies:.3} x"
+        "gzip, zstd, two at once, through a hand-over and in an outage; registry {copies:.3} x"
     ))
 }
 
@@ -117,4 +119,27 @@ async fn pull_twins_at_once(
         node.export(name, image).await?;
     }
     Ok(())
+}
+
+/// The agent that has begun a pull must still give containerd the layers.
+async fn pull_through_hand_over(
+    world: &World,
+    registry: &LabRegistry,
+    node: &UnpackNode,
+    agent: &LabAgent,
+) -> Result<()> {
+    let image = LabImage::build(&world.directory("handed")?, "handed", &[4 << 20])?;
+    let image = image.compressed(LayerFormat::Gzip)?;
+    let Pushed { name, image } = push(world, registry, "handed", image).await?;
+    node.wait_until_tidy().await?;
+    registry.host.limit_egress(SLOW_MEGABITS).await?;
+    let hand_over = async {
+        let has_begun = || async { matches!(node.count_leases("darter-pull-").await, Ok(1)) };
+        wait_for("the extraction to begin", DEADLINE, has_begun).await?;
+        agent.hand_over().await?;
+        registry.host.limit_egress(FAST_MEGABITS).await
+    };
+    tokio::try_join!(node.pull(&name, SECRET), hand_over)?;
+    node.verify(&name, &image).await?;
+    node.export(&name, &image).await
 }
