@@ -73,20 +73,31 @@ mod tests {
     /// Hashes `blocks` in lanes, and then all of them into the first state. It uses the module
     /// `avx2` if the processor allows that, even if `compress` would choose the SHA instructions.
     #[multiversion(targets("x86_64+avx2+bmi1+bmi2"))]
+    // The variant for AVX2 returns early.
+    #[allow(unreachable_code)]
     fn hash_with_avx2(states: &mut [State; LANES], blocks: &[Block]) {
-        avx2_or_sha2!(
-            {
+        #[cfg(not(target_feature = "avx2"))]
+        multiversion::target::match_target! {
+            "x86_64+avx2" => {
                 crate::avx2::compress_lanes(states, blocks);
-                crate::avx2::compress(&mut states[0], blocks);
+                return crate::avx2::compress(&mut states[0], blocks);
             },
-            {
-                compress_lanes(states, blocks);
-                compress(&mut states[0], blocks);
-            }
-        );
+            _ => {},
+        };
+        compress_lanes(states, blocks);
+        compress(&mut states[0], blocks);
     }
 
     proptest! {
+        #[test]
+        fn this_processors_lanes_agree_with_sha2(states: [State; LANES], blocks: Vec<Block>) {
+            let mut at_once = states;
+            let mut serially = states;
+            compress_lanes(&mut at_once, &blocks);
+            compress_lanes_serially(&mut serially, &blocks);
+            prop_assert_eq!(at_once, serially);
+        }
+
         #[test]
         fn avx2_agrees_with_sha2(states: [State; LANES], blocks: Vec<Block>) {
             let mut by_avx2 = states;

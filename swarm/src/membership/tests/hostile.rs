@@ -1,7 +1,7 @@
 //! Measures the harm that one member can do to the other members' views.
 
 use darter_tracker::Role;
-use foca::{Codec as _, PostcardCodec};
+use foca::PostcardCodec;
 use rand::RngExt as _;
 
 use super::*;
