@@ -31,10 +31,6 @@ pub const PIECES_MAX: u32 = 16;
 /// then pass pieces on while most of the blob has yet to arrive.
 const BATCHES_PER_BLOB_MIN: u32 = 32;
 
-/// A batch that takes this many times its target shows a slow link. Busy cores cause shorter delays,
-/// and smaller batches would make them busier.
-const SLOW_BATCH_FACTOR: u32 = 4;
-
 /// Returns the batch that consists of `piece`.
 #[must_use]
 pub fn single(piece: PieceIndex) -> PieceRange {
@@ -104,8 +100,7 @@ pub(crate) fn trim(
 /// Returns the number of pieces for the next batch from a peer that has delivered `delivered_count`
 /// pieces in `duration`. At that rate, the next batch should take `target_duration`. The result is
 /// at most twice `previous_count`, which is this function's previous result for the peer. The
-/// delivered batch need not have had that many pieces. The count shrinks only after a batch that
-/// has taken `SLOW_BATCH_FACTOR` times too long.
+/// delivered batch need not have had that many pieces.
 pub(crate) fn next_piece_count(
     previous_count: u32,
     delivered_count: u32,
@@ -114,10 +109,8 @@ pub(crate) fn next_piece_count(
 ) -> u32 {
     let fitting_count =
         (target_duration * delivered_count).as_micros() / duration.as_micros().max(1);
-    let is_slow = duration > SLOW_BATCH_FACTOR * target_duration;
-    let count_min = if is_slow { 1 } else { previous_count };
     let count_max = (2 * previous_count).min(PIECES_MAX);
-    u32::try_from(fitting_count).map_or(count_max, |count| count.clamp(count_min, count_max))
+    u32::try_from(fitting_count).map_or(count_max, |count| count.clamp(1, count_max))
 }
 
 #[cfg(test)]
@@ -184,11 +177,6 @@ mod tests {
             next_piece_count(16, 16, second, second / 40),
             1,
             "a slow delivery shrinks the next batch"
-        );
-        assert_eq!(
-            next_piece_count(8, 8, second * 3, second),
-            8,
-            "a wait for a busy core does not"
         );
         assert_eq!(next_piece_count(1, 1, Duration::ZERO, second), 2);
     }
