@@ -248,7 +248,7 @@ impl PreheatJob {
         for (name, value) in &request.headers {
             let value = value.as_str().ok_or("a header value is not a string")?;
             let name = name.parse::<HeaderName>();
-            let value = HeaderValue::from_str(value);
+            let value = HeaderValue::from_bytes(value.as_bytes());
             let (Ok(name), Ok(value)) = (name, value) else {
                 return Err("a header has an invalid name or value".into());
             };

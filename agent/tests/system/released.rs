@@ -12,7 +12,7 @@ use crate::stage::{is_confined, program};
 const LATEST: &str = "e74602bb";
 
 /// The facts of that release that no longer hold. Each has an upgrade step in CHANGELOG.md.
-const BROKEN_FACTS: &[&str] = &[];
+const BROKEN_FACTS: &[&str] = &["key unpack.enabled = false"];
 
 /// The content that is fetched again, because false claims could reach its task: a release and the
 /// kind. Each has an upgrade step in CHANGELOG.md.

@@ -118,7 +118,7 @@ pub(crate) fn headers(saved: &SavedResponse) -> HeaderMap {
         let name = SAVED_HEADERS.into_iter().find(|allowed| allowed == name)?;
         Some((
             HeaderName::from_static(name),
-            HeaderValue::try_from(value).ok()?,
+            HeaderValue::from_bytes(value.as_bytes()).ok()?,
         ))
     };
     let shareable = saved.headers.iter().filter(|header| !is_private(header));

@@ -39,7 +39,7 @@ pub(crate) fn redirect_to_registry(
     let registry = upstream.server_of(&named.url("/")?).ok()?;
     Response::builder()
         .status(StatusCode::TEMPORARY_REDIRECT)
-        .header(LOCATION, registry.url(uri.path())?.to_string())
+        .header(LOCATION, registry.url(uri.path())?.to_string().into_bytes())
         .body(body::full(""))
         .ok()
 }

@@ -420,7 +420,9 @@ pub(crate) fn response(
     }
     // The agent has chosen this URL for the client, so the URL must not be rewritten. It is
     // therefore added only after `links.rewrite`.
-    if let Some(location) = agent_location.and_then(|location| location.try_into().ok()) {
+    if let Some(location) =
+        agent_location.and_then(|location| location.into_bytes().try_into().ok())
+    {
         headers.insert(LOCATION, location);
     }
     // The *file request header* is `darter-file`, which `darter get` and the preheat of a file

@@ -25,9 +25,8 @@ use crate::body::{self, ResponseBody};
 /// unchanged. A longer JSON entry is not edited at all. Most entries are shorter than 2 KiB.
 const ENTRY_BYTES_MAX: usize = 64 * 1024;
 
-/// The limit on the input bytes that are rewritten into one frame of the response body, if the
-/// upstream has not compressed the page. The frame may exceed this limit, because a link that leads
-/// to the agent can be longer than the original.
+/// The limit on the input bytes that are rewritten into one frame of the response body. The frame
+/// may exceed this limit, because a link that leads to the agent can be longer than the original.
 const STEP_BYTES: usize = 16 * 1024;
 
 /// Finds the entries of a page.
@@ -180,6 +179,7 @@ pub(crate) fn edit_entries(
         let reader = PageReader {
             content,
             input: Bytes::new(),
+            decoded: Bytes::new(),
             decoder: is_gzip.then(|| MultiGzDecoder::new(Vec::new())),
         };
         // `state` is `None` once the end of the page has been sent.
@@ -207,6 +207,8 @@ struct PageReader {
     content: ResponseBody,
     /// The unconsumed bytes of the latest frame of `content`.
     input: Bytes,
+    /// The bytes of the page that no step has returned yet.
+    decoded: Bytes,
     decoder: Option<MultiGzDecoder<Vec<u8>>>,
 }
 
@@ -214,6 +216,17 @@ impl PageReader {
     /// Returns the next bytes of the page, or `None` at its end. A step may return no bytes
     /// although more follow.
     async fn step(&mut self) -> Result<Option<Bytes>, BoxError> {
+        if self.decoded.is_empty() {
+            let Some(decoded) = self.decode().await? else {
+                return Ok(None);
+            };
+            self.decoded = decoded;
+        }
+        let length = self.decoded.len().min(STEP_BYTES);
+        Ok(Some(self.decoded.split_to(length)))
+    }
+
+    async fn decode(&mut self) -> Result<Option<Bytes>, BoxError> {
         while self.input.is_empty() {
             let Some(frame) = self.content.frame().await else {
                 let rest = self
@@ -228,7 +241,7 @@ impl PageReader {
             self.input = frame?.into_data().unwrap_or_default();
         }
         let Some(decoder) = &mut self.decoder else {
-            return Ok(Some(self.input.split_to(self.input.len().min(STEP_BYTES))));
+            return Ok(Some(std::mem::take(&mut self.input)));
         };
         // One write yields a bounded amount of output, however well the page compresses.
         match decoder.write(&self.input)? {

@@ -147,7 +147,7 @@ impl Upstream {
             if !self.is_same_server(&next, &target.uri) {
                 // The proxy may pass this redirect on to a client that has requested its token from
                 // the agent. That client would resolve a relative URL against the agent's address.
-                if let Ok(absolute) = HeaderValue::try_from(next.to_string()) {
+                if let Ok(absolute) = HeaderValue::try_from(next.to_string().into_bytes()) {
                     response.headers_mut().insert(LOCATION, absolute);
                 }
                 return Ok(response);

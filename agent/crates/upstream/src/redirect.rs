@@ -526,7 +526,7 @@ fn redirect_to_registry(url: &Uri, by_requested_server: bool) -> Option<Response
         return None;
     }
     let redirect = Response::builder().status(StatusCode::TEMPORARY_REDIRECT);
-    let redirect = redirect.header(LOCATION, url.to_string());
+    let redirect = redirect.header(LOCATION, url.to_string().into_bytes());
     redirect.body(Bytes::new()).ok()
 }
 

@@ -190,7 +190,11 @@ pub(crate) async fn file(
     if followed.last_url_on_requested_server.path() != request.url.path()
         && followed.last_url_on_requested_server.query().is_none()
     {
-        let path = followed.last_url_on_requested_server.path().try_into();
+        let path = followed
+            .last_url_on_requested_server
+            .path()
+            .as_bytes()
+            .try_into();
         headers.extend(path.map(|path| (CONTENT_LOCATION, path)));
     }
     let final_url = &followed.url;

@@ -32,7 +32,7 @@ pub(super) fn write_to_headers(
     }
     for url in destinations {
         // Every character of a URL is valid in a header.
-        if let Ok(url) = HeaderValue::try_from(url) {
+        if let Ok(url) = HeaderValue::try_from(url.into_bytes()) {
             headers.append(DESTINATION_HEADER, url);
         }
     }

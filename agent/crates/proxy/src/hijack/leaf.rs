@@ -85,7 +85,8 @@ impl LeafIssuer {
             return Err(LeafError::OtherKey);
         }
         let issuer = Issuer::from_ca_cert_der(ca_der, key).map_err(|_| LeafError::Certificate)?;
-        let leaf_key = KeyPair::generate().map_err(LeafError::Mint)?;
+        let leaf_key =
+            KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).map_err(LeafError::Mint)?;
         Ok(Some(Self {
             issuer,
             ca_chain: pair.chain.clone(),

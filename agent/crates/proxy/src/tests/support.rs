@@ -287,7 +287,7 @@ pub(super) struct TestCa {
 
 impl TestCa {
     pub(super) fn new() -> Self {
-        let key = KeyPair::generate().unwrap();
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
         let mut params = CertificateParams::default();
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         let chain = vec![params.self_signed(&key).unwrap().into()];

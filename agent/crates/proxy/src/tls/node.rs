@@ -45,7 +45,7 @@ impl NodeCertificate {
         parameters
             .distinguished_name
             .push(DnType::CommonName, "darter agent");
-        let key = KeyPair::generate()?;
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
         let pem = parameters.self_signed(&key)?.pem() + &key.serialize_pem();
         Self::parse(pem).ok_or_else(|| anyhow::anyhow!("the new certificate is unreadable"))
     }

@@ -63,7 +63,7 @@ fn parse_header(text: &str) -> Result<Header, String> {
             "{name} cannot be set: darter manages ranges, message framing and connections itself"
         ));
     }
-    let mut value = HeaderValue::from_str(value.trim())
+    let mut value = HeaderValue::from_bytes(value.trim().as_bytes())
         .map_err(|_| "invalid characters in the header value")?;
     // The value may be a credential, so keep it out of all output.
     value.set_sensitive(true);
@@ -93,6 +93,7 @@ mod tests {
             [("authorization", "Bearer s3cret"), ("x-key", "a:b")]
         );
         assert_eq!(read("").unwrap(), []);
+        assert_eq!(read("X-Name: é").unwrap()[0].1, "é".as_bytes());
         let wrong = read("X-Key: a\nBearer s3cret").unwrap_err();
         assert!(
             wrong.starts_with("line 2: ") && !wrong.contains("s3cret"),

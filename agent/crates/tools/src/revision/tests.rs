@@ -249,7 +249,7 @@ async fn patterns_that_leave_out_nothing_or_all_weights_get_advice() {
 #[test]
 fn a_link_header_that_is_not_ascii_still_leads_to_the_next_page() {
     let link = r#"<https://mirror.test/tree?cursor=2>; rel="next"; title="café""#;
-    let headers = HeaderMap::from_iter([(LINK, link.parse().unwrap())]);
+    let headers = HeaderMap::from_iter([(LINK, link.as_bytes().try_into().unwrap())]);
     let next = listing::next_page(&"https://mirror.test/tree".parse().unwrap(), &headers);
     assert_eq!(next.unwrap().unwrap(), "https://mirror.test/tree?cursor=2");
 }

@@ -47,8 +47,8 @@ impl Egress {
         if !is_https {
             return self.connect_without_server_tls(&host, port, is_raw).await;
         }
-        let name = server_name(&host)?;
         let link = self.connect_without_server_tls(&host, port, is_raw).await?;
+        let name = server_name(&host)?;
         let server = Server::from_url(url).ok().filter(|_| presents_certificate);
         // The certificate is looked up only now, because it may have been reloaded since the
         // caller's request began.
