@@ -17,7 +17,6 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 /// Runs the program. `commit` is the Git commit of this build. It is passed in so that only
 /// `main.rs` is recompiled for each commit.
-#[must_use]
 pub fn main(commit: Option<&'static str>) -> ExitCode {
     version::set_commit(commit);
     disable_core_dumps();

@@ -98,7 +98,8 @@ pub(crate) fn decode_hex<const N: usize>(text: &str) -> Result<[u8; N], DigestEr
         return Err(malformed);
     }
     let mut value = [0; N];
-    for (byte, pair) in value.iter_mut().zip(text.as_bytes().chunks_exact(2)) {
+    let (pairs, _) = text.as_bytes().as_chunks::<2>();
+    for (byte, pair) in value.iter_mut().zip(pairs) {
         let (Some(high), Some(low)) = (nibble(pair[0]), nibble(pair[1])) else {
             return Err(malformed);
         };

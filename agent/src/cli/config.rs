@@ -54,7 +54,6 @@ const OK: &str = "OK";
 
 /// Runs the command. Environment variables override the checked file, as they do for an agent. An
 /// invalid file results in exit code 2, like a usage error.
-#[must_use]
 pub fn run(command: &ConfigCommand) -> ExitCode {
     match command {
         ConfigCommand::Default => print(defaults::yaml().trim_end()),

@@ -8,7 +8,6 @@ use clap_mangen::Man;
 use darter_common::terminal::{fail, print};
 
 /// Prints the completion script of `command` for a shell.
-#[must_use]
 pub fn completion(shell: Shell, mut command: Command) -> ExitCode {
     let mut script = Vec::new();
     clap_complete::generate(shell, &mut command, "darter", &mut script);
@@ -16,7 +15,6 @@ pub fn completion(shell: Shell, mut command: Command) -> ExitCode {
 }
 
 /// Prints a man page for `command` and for each of its visible subcommands, except `help`.
-#[must_use]
 pub fn manual(mut command: Command) -> ExitCode {
     // Building gives each subcommand its full name, which begins with the names of its parents.
     command.build();

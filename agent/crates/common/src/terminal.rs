@@ -11,7 +11,6 @@ pub const EXIT_USAGE: u8 = 2;
 
 /// Prints `text` and a newline to standard output. Returns the exit code for the command, which is
 /// `EXIT_FAILED` if the write fails. A closed pipe, as after `| head`, is not an error.
-#[must_use]
 pub fn print(text: &str) -> ExitCode {
     match write(&format!("{text}\n")) {
         Err(error) if error.kind() != io::ErrorKind::BrokenPipe => {
@@ -32,14 +31,12 @@ pub fn write(text: &str) -> io::Result<()> {
 }
 
 /// Prints `message` to stderr, and returns `EXIT_FAILED`.
-#[must_use]
 pub fn fail(message: &str) -> ExitCode {
     print_to_stderr(message);
     ExitCode::from(EXIT_FAILED)
 }
 
 /// Prints `message` to stderr, and returns [`EXIT_USAGE`]. No help text is printed.
-#[must_use]
 pub fn fail_as_usage_error(message: &str) -> ExitCode {
     print_to_stderr(message);
     ExitCode::from(EXIT_USAGE)
