@@ -230,7 +230,7 @@ async fn steady_load_does_not_hold_up_a_restart_and_does_not_notice_it() {
                 assert_ne!(stream.read_line(&mut head).await.unwrap(), 0, "{head}");
             }
             assert!(head.starts_with("HTTP/1.1 200 "), "{head}");
-            kept = Some(stream).filter(|_| !head.to_lowercase().contains("connection: close"));
+            kept = (!head.to_lowercase().contains("connection: close")).then_some(stream);
         }
     };
     timeout(PATIENCE, join(restart, load)).await.unwrap();

@@ -519,7 +519,9 @@ impl RightsScene {
 
 /// Returns whether a response contains bytes of the blob.
 fn shares(body: &[u8], blob: &[u8]) -> bool {
-    body.chunks_exact(TRACE_BYTES)
+    let (parts, _) = body.as_chunks::<TRACE_BYTES>();
+    parts
+        .iter()
         .any(|part| memchr::memmem::find(blob, part).is_some())
 }
 

@@ -129,9 +129,8 @@ fn a_departed_node_is_not_a_source() {
     net.run();
     let gone = net.nodes[0].id;
     let id = net.id;
-    for node in 0..3 {
-        net.cores[node]
-            .state_as_home()
+    for core in &mut net.cores[..3] {
+        core.state_as_home()
             .handle_member_left_task(gone, ServiceDownRequest { task: id });
     }
     let at = net.index(net.homes(1)[0]);

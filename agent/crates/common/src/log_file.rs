@@ -152,7 +152,7 @@ mod tests {
         let mut log = LogFile::open(&path).unwrap();
         log.write_all(b"second\n").unwrap();
         assert_eq!(fs::read(&path).unwrap(), b"first\nsecond\n");
-        for fill in [b'a', b'b'] {
+        for fill in *b"ab" {
             log.write_all(&vec![fill; BYTES_MAX as usize]).unwrap();
             log.write_all(b"next\n").unwrap();
             assert_eq!(fs::read(&path).unwrap(), b"next\n");

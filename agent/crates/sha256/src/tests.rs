@@ -20,7 +20,8 @@ fn message() -> impl Strategy<Value = Vec<u8>> {
 fn holder(bytes: &[u8]) -> Vec<SliceStartStates> {
     let mut hasher = Sha256::default();
     let record = |piece| hasher.hash_recording_midstates(&[piece]).unwrap().starts;
-    bytes.chunks_exact(PIECE_BYTES).map(record).collect()
+    let (pieces, _) = bytes.as_chunks::<PIECE_BYTES>();
+    pieces.iter().map(|piece| &piece[..]).map(record).collect()
 }
 
 /// Returns the digest, and the number of pieces that it has skipped.

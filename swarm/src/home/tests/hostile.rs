@@ -27,7 +27,7 @@ fn pull_all(rig: &mut HomeRig, byte: u8, mut disturb: impl FnMut(&mut HomeRig, u
             task: task(),
             have: Some(have.clone()),
             lacking: PieceRange::gather(have.missing()),
-            urgent: Some(PieceIndex(next)).filter(|_| rig.now >= since + times::SILENCE),
+            urgent: (rig.now >= since + times::SILENCE).then_some(PieceIndex(next)),
             can_fetch: true,
             registry: None,
             options: PullOptions::default(),

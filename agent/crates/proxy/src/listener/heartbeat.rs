@@ -215,7 +215,7 @@ mod tests {
             let stall = || sleep(Duration::from_secs(9));
             let serve = http1::serve(server, &activity, &stop, move |_| async move {
                 stall().await;
-                let chunks = stream::iter([b'a', b'b']).then(move |byte| async move {
+                let chunks = stream::iter(*b"ab").then(move |byte| async move {
                     if byte == b'b' {
                         stall().await;
                     }

@@ -154,7 +154,9 @@ async fn without_an_offer_the_client_gets_the_first_failure_or_a_late_answer() {
     assert_eq!(scene.pull("app:2", ALICE).await, "502");
     scene.registry.one();
     scene.set(|seen| {
-        Some(ScriptedReply::Late(90 * SECOND, healthy(seen))).filter(|_| seen.path.ends_with("/2"))
+        seen.path
+            .ends_with("/2")
+            .then(|| ScriptedReply::Late(90 * SECOND, healthy(seen)))
     });
     assert_eq!(scene.pull("app:2", ALICE).await, "200");
 }

@@ -9,11 +9,8 @@ use super::*;
 fn starts(content: &TestContent) -> Vec<SliceStartStates> {
     let mut hasher = Sha256::default();
     let record = |piece| hasher.hash_recording_midstates(&[piece]).unwrap().starts;
-    content
-        .bytes
-        .chunks_exact(PIECE as usize)
-        .map(record)
-        .collect()
+    let (pieces, _) = content.bytes.as_chunks::<{ PIECE as usize }>();
+    pieces.iter().map(|piece| &piece[..]).map(record).collect()
 }
 
 async fn known(blob: &Arc<Blob>) -> Vec<SliceStartStates> {
