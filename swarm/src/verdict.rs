@@ -98,6 +98,8 @@ pub struct UpstreamHealth {
     /// When a request last found the upstream suspect, unless the upstream has responded since.
     suspected_at: Option<Instant>,
     responded_at: Option<Instant>,
+    /// When the upstream last responded after a probe had failed.
+    recovered_at: Option<Instant>,
     last_probe_sent_at: Option<Instant>,
     /// The start of the latest series of *frequent* probes, which are less than two
     /// `RETRY_INTERVAL`s apart. Between rarer probes, the upstream may have recovered unnoticed.
@@ -170,6 +172,9 @@ impl UpstreamHealth {
     pub fn on_response(&mut self, now: Instant) {
         *self = Self {
             responded_at: Some(now),
+            recovered_at: self
+                .failed_probe_sent_at
+                .map_or(self.recovered_at, |_| Some(now)),
             last_probe_sent_at: self.last_probe_sent_at,
             ..Self::default()
         };
@@ -229,6 +234,8 @@ pub struct Attempts {
     hang_wait: Duration,
     streak: Streak,
     next_attempt_at: Option<Instant>,
+    /// The time of the last failure, if another attempt follows it.
+    retried_failure_at: Option<Instant>,
     was_last_failure_429: bool,
 }
 
@@ -243,6 +250,7 @@ impl Attempts {
             hang_wait: HANG_WAIT,
             streak: Streak::new(now),
             next_attempt_at: None,
+            retried_failure_at: None,
             was_last_failure_429: false,
         };
         attempts.on_attempt(now);
@@ -277,6 +285,7 @@ impl Attempts {
             && pause <= PAUSE_WAITED_MAX
             && next_attempt_at < self.started_at() + self.timeout;
         self.next_attempt_at = is_worth_waiting.then_some(next_attempt_at);
+        self.retried_failure_at = is_worth_waiting.then_some(now);
         if !is_worth_waiting {
             self.streak.confirmed_at.get_or_insert(now);
         }
@@ -304,13 +313,20 @@ impl Attempts {
 
     /// Returns whether the request has failed although all `upstreams` respond, so that waiting for
     /// the verdict `Down` is in vain. A request whose stale response could be outdated must have
-    /// failed for as long as probes must, and any other twice.
+    /// failed for as long as probes must, and any other twice. Its last failure must not stem from
+    /// an outage that has just ended.
     #[must_use]
     pub fn have_failed_while_up(&self, upstreams: &[UpstreamHealth], now: Instant) -> bool {
         let responds = |upstream: &UpstreamHealth| upstream.has_responded_since(self.started_at());
         let has_failed = self.streak.confirmation_time(self.timeout) <= now
             || (!self.may_be_outdated && self.streak.failures > 1);
-        self.was_last_failure_429 || (has_failed && upstreams.iter().all(responds))
+        let has_just_recovered = |upstream: &UpstreamHealth| {
+            let failed_at = self.retried_failure_at;
+            failed_at.is_some() && upstream.recovered_at > failed_at
+        };
+        let awaits_retry =
+            now < self.started_at() + self.timeout && upstreams.iter().any(has_just_recovered);
+        self.was_last_failure_429 || (has_failed && !awaits_retry && upstreams.iter().all(responds))
     }
 
     /// Returns whether the probes show `upstream` to be down, and are recent enough to rule out

@@ -132,3 +132,24 @@ fn probes_grow_rare_while_nobody_asks_and_end_with_the_outage() {
     world.probe(Answers);
     assert_eq!(world.health.next_probe_at(), None);
 }
+
+#[test]
+fn a_request_is_sent_once_more_after_an_outage_that_has_just_ended() {
+    // Virtual time needs an origin.
+    #[allow(clippy::disallowed_methods)]
+    let start = Instant::now();
+    let at = |milliseconds| start + Duration::from_millis(milliseconds);
+    let may_be_outdated = false;
+    let mut attempts = Attempts::new(Duration::from_secs(15), may_be_outdated, start);
+    let mut health = UpstreamHealth::default();
+    for failed_at in [at(0), at(1000)] {
+        attempts.on_failure(Duration::ZERO, false, failed_at);
+        health.on_probe_sent(failed_at);
+        health.on_probe_failure(failed_at, failed_at);
+    }
+    health.on_response(at(1999));
+    assert!(!attempts.have_failed_while_up(&[health], at(1999)));
+    attempts.on_failure(Duration::ZERO, false, at(2001));
+    health.on_response(at(2002));
+    assert!(attempts.have_failed_while_up(&[health], at(2002)));
+}
