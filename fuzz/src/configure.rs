@@ -20,6 +20,7 @@ const REGISTRY: &str = "registry.example.org";
 
 const CONFIG: &str = "registry_mirror: {remote: https://registry.example.org}\n\
     registries: {registry.example.org: {via: \"https://a.example\"}}\n\
+    cache: {dir: CACHE}\n\
     hijack: {cert: CERT, key: KEY, hosts: [registry.example.org]}\n";
 
 /// The runtime, the path of its existing file, and whether the command edits that file.
@@ -124,7 +125,9 @@ fn args(runtime: RuntimeKind, agent: &Path, root: &Path) -> NodeConfigureArgs {
     fs::write(&cert, &CA[0]).unwrap();
     fs::write(&key, &CA[1]).unwrap();
     fs::set_permissions(&key, fs::Permissions::from_mode(0o600)).unwrap();
+    // The node's certificate is the agent's file, and stays in its cache after an undo.
     let text = CONFIG
+        .replace("CACHE", &agent.display().to_string())
         .replace("CERT", &cert.display().to_string())
         .replace("KEY", &key.display().to_string());
     fs::write(&config, text).unwrap();
