@@ -196,7 +196,11 @@ pub(crate) async fn fetched_again(
             SKIMMED => content.cost(node).await? <= 15.0 / 16.0,
             UNNAMED_IMAGE => content.cost(node).await? < SAMPLES_MAX,
             hold::FOLDER | hold::IMAGE => hold::is_whole(node, kind, &content).await?,
-            KEPT => keeper_count(node).await? == 1 && content.cost(node).await? == 0.0,
+            KEPT => {
+                let is_kept = || async { keeper_count(node).await.is_ok_and(|count| count == 1) };
+                let kept = wait_for("a keeper", PATIENCE, is_kept).await;
+                kept.is_ok() && content.cost(node).await? == 0.0
+            }
             _ => content.cost(node).await? == 0.0,
         };
         if !is_cached {
