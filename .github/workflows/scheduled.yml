@@ -58,6 +58,7 @@ jobs:
           - cluster-upgrade
           - cluster-cloud
           - cluster-models
+          - cluster-unpack
           - systemd
           - year
           - way-back
@@ -70,6 +71,7 @@ jobs:
           - case: ${{ !vars.LAB_RUNNER && 'cluster-upgrade' }}
           - case: ${{ !vars.LAB_RUNNER && 'cluster-cloud' }}
           - case: ${{ !vars.LAB_RUNNER && 'cluster-models' }}
+          - case: ${{ !vars.LAB_RUNNER && 'cluster-unpack' }}
           - case: ${{ !vars.LAB_RUNNER && 'disk-slow' }}
           - case: ${{ !vars.LAB_RUNNER && 'disk-herd' }}
           # These need more disk space than they have.
