@@ -76,32 +76,3 @@ async fn the_files_of_every_release_open_whole() {
         &fetched,
     );
 }
-// TEMP
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn temp_work() {
-    #[derive(clap::Parser)]
-    struct A {
-        #[command(flatten)]
-        a: chaos_releases::ReleaseArgs,
-    }
-    let Ok(work) = std::env::var("WORK") else {
-        return;
-    };
-    if !is_confined().await {
-        return;
-    }
-    let directory = tempfile::tempdir().unwrap();
-    let today = program();
-    let a = <A as clap::Parser>::parse_from([
-        "x",
-        &work,
-        directory.path().to_str().unwrap(),
-        today.to_str().unwrap(),
-        "/tmp/darter-e74602bb",
-    ]);
-    std::fs::write(
-        "/tmp/cx/work.out",
-        format!("{:#?}", chaos_releases::run(&a.a).await),
-    )
-    .unwrap();
-}
