@@ -20,7 +20,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use chaos_support::memory;
 use darter_common::hash::{DigestHasher, sha256};
-use darter_common::metrics::{Metrics, PieceOrigin};
+use darter_metrics::{Metrics, PieceOrigin};
 use darter_store::{
     Blob, BlobStatus, DiskSpace, HashedBytes, RECENT_PIECE_CACHE_BYTES, Store, StoreSettings,
 };

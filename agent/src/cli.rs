@@ -3,6 +3,7 @@
 //!
 //! Most modules are named after their command. These are not:
 //!
+//! - `docker_credentials` finds the login that `darter preheat` sends.
 //! - `help` lays out `darter --help`.
 //! - `manual` generates the shell completions and the man page.
 //! - `query` has what the commands that query an agent share.
@@ -10,11 +11,12 @@
 //! - `words` formats names, durations, counts and tables.
 //!
 //! Some commands are implemented elsewhere: `darter agent` in [`crate::app`], `darter node` in the
-//! crate `darter-runtimes`, and `darter get`, `demo`, `gen-ca` and `secret` in the crate
-//! `darter-tools`.
+//! crate `darter-runtimes`, `darter demo` in `darter-demo`, and `darter get`, `gen-ca` and `secret`
+//! in `darter-tools`.
 
 pub mod args;
 pub mod config;
+mod docker_credentials;
 pub mod extractor;
 pub mod forget;
 pub mod help;

@@ -4,9 +4,10 @@ use std::process::ExitCode;
 
 use darter_common::version;
 use darter_config::Problems;
+use darter_demo as demo;
 use darter_runtimes::args::NodeCommand;
+use darter_tools::get;
 use darter_tools::get::dfget::{self, Dfget};
-use darter_tools::{demo, get};
 
 use crate::app::telemetry::{LogError, journal as systemd_journal};
 use crate::app::{activation, launch};

@@ -15,6 +15,8 @@
 //! address a *seed*. That has nothing to do with an agent in the role of a seed, which stores blobs
 //! for the others.
 
+#![warn(missing_docs)]
+
 pub mod backoff;
 pub mod dns;
 mod file;

@@ -17,6 +17,8 @@
 //! This crate has no sockets, encodings, keys or clocks. Its types derive serde's traits, and the
 //! agent encodes and sends them.
 
+#![warn(missing_docs)]
+
 pub mod conformance;
 pub mod digest;
 pub mod error;

@@ -11,7 +11,7 @@ use crate::tokens::{tokens, without_tests};
 const CYCLE_FILES_MAX: usize = 3;
 
 /// Files below these paths are part of no cycle at all.
-const ACYCLIC: [&str; 2] = ["agent/crates/proxy/src/", "agent/src/preheat"];
+const ACYCLIC: [&str; 2] = ["agent/crates/proxy/src/", "agent/crates/placement/src/"];
 
 /// A crate's directory, and the segments of a path in it. The crate's root has none.
 type Module = (String, Vec<String>);

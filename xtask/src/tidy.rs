@@ -69,7 +69,7 @@ const CONFINED: [Confined; 5] = [
             // The proxy's own certificate (`proxy.tls`).
             "agent/crates/proxy/src/tls",
             // The registry of the demonstration, and the client that plays a container runtime.
-            "agent/crates/tools/src/demo",
+            "agent/crates/demo",
             "agent/crates/tools/src/client",
             // `darter get --insecure`.
             "agent/crates/tools/src/get/trust",

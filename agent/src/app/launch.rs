@@ -24,8 +24,8 @@ use super::service::{Service, Signals, load_config};
 use super::start::{start, start_with_retries};
 use super::telemetry::LogHandle;
 use super::{descriptors, pass_through};
-use crate::admin::Degradation;
 use crate::cli::AgentArgs;
+use darter_admin::Degradation;
 
 /// How often a starting agent checks whether a predecessor has appeared, or the ports that it needs
 /// have become free.

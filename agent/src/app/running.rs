@@ -18,13 +18,13 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use darter_common::metrics::Metrics;
 use darter_config::{Config, DRAIN_MIN};
 use darter_discovery::Discovery;
 use darter_exchange::gossip::tracker::GossipTracker;
 use darter_exchange::gossip::{Gossip, LEAVE_TIMEOUT};
 use darter_exchange::pull::Pulls;
 use darter_images::Images;
+use darter_metrics::Metrics;
 use darter_proxy::{ListenerKind, Proxy, REQUEST_GAP_MAX};
 use darter_store::Store;
 use darter_tracker::NodeId;
@@ -41,9 +41,9 @@ use super::descriptors;
 use super::hold_watch::ChangedFile;
 use super::inheritance::Inheritance;
 use super::start::{start, start_with_retries};
-use crate::admin::{AdminState, Degradations};
 use crate::cli::pod::PodEnvironment;
-use crate::hold::HoldList;
+use darter_admin::{AdminState, Degradations};
+use darter_placement::hold::HoldList;
 
 /// The time allowed for pulls to end. Their last messages to homes and neighbours take at most a
 /// second.

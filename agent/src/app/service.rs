@@ -29,7 +29,7 @@ use super::notify::{self, ServiceState};
 use super::running::RunningAgent;
 use super::standby::Standby;
 use super::telemetry::LogHandle;
-use crate::admin::Degradation;
+use darter_admin::Degradation;
 
 /// The interval between two checks of whether the configuration, a certificate or a secret has
 /// changed.

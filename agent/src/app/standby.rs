@@ -20,7 +20,7 @@ use super::back_channel::{BackChannel, BackChannelSender};
 use super::inheritance::{Inheritance, ListenerInfo};
 use super::running::{AgentSetup, RunningAgent};
 use super::start::start_with_retries;
-use crate::admin::AdminState;
+use darter_admin::AdminState;
 
 /// The interval at which the standby probes its successor, and the timeout of that probe. The
 /// standby must step in before three of the kubelet's own probes have failed, which takes 15 s.

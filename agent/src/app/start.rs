@@ -11,10 +11,10 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use anyhow::Context as _;
-use darter_common::metrics::Metrics;
 use darter_config::{Config, DRAIN_MIN, Redacted};
 use darter_discovery::{Discovery, Seeds};
 use darter_exchange::command::Commander;
+use darter_metrics::Metrics;
 
 use darter_exchange::gossip::{Gossip, GossipSettings, Roster};
 use darter_exchange::member_names::MemberNames;
@@ -45,10 +45,10 @@ use super::running::{
     UPLOAD_DRAIN,
 };
 use super::{epoch, housekeeping, known_members, seed, taint, wiring, zone};
-use crate::admin::{AdminState, History, Readiness, RuntimeConfigProblems, WebPageViewerPermits};
-use crate::hold::{self, HoldStatus};
-use crate::preheat::{PreheatContext, Preheats};
-use crate::rollout::{make_room, rollback};
+use darter_admin::{AdminState, History, Readiness, RuntimeConfigProblems, WebPageViewerPermits};
+use darter_placement::hold::{self, HoldStatus};
+use darter_placement::preheat::{PreheatContext, Preheats};
+use darter_rollout::{make_room, rollback};
 
 /// The interval between attempts to start, while another process has the cache locked or a port
 /// bound.
@@ -477,7 +477,7 @@ impl Backend {
             // runtime or built on this node. So images are expected to arrive without a pull.
             expects_unpulled_images: config.cache.runtime_socket.is_some(),
             node_name: config.node.name.clone(),
-            certificates: crate::admin::Certificates::new(config, &self.metrics),
+            certificates: darter_admin::Certificates::new(config, &self.metrics),
             access: wiring::admin_access(config),
             // These limit the number of browsers that have the agent's web page open.
             web_page_viewer_permits: WebPageViewerPermits::default(),

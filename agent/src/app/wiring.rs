@@ -7,7 +7,7 @@ use darter_common::rate::BandwidthLimits;
 use darter_config::{Config, HostNames, LimitsConfig, VerifyMode};
 use darter_store as store;
 
-use crate::admin::AdminAccess;
+use darter_admin::AdminAccess;
 
 /// Returns the cache's settings.
 #[must_use]

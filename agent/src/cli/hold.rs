@@ -19,7 +19,7 @@ use serde_json::Value;
 use tokio::time::{Instant, sleep};
 
 use super::pod::PodEnvironment;
-use crate::hold::EntryView;
+use darter_placement::hold::EntryView;
 
 /// The interval between two polls, each of which makes the agent ask all members.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);

@@ -13,17 +13,18 @@ use darter_common::terminal::{print, print_to_stderr};
 use darter_common::url::{UNCLEAR_HOST_MESSAGE, has_clear_host, redact, redact_if_url};
 use darter_config::{KEPT_COPIES_MAX, host};
 use darter_exchange::command::NodeSelector;
+use darter_hub::revision::PatternArgs;
+use darter_hub::user::UserHub;
 use darter_images::UnpackState;
 use darter_tools::admin_client::AdminArgs;
-use darter_tools::hub::UserHub;
-use darter_tools::revision::PatternArgs;
 use http::{Method, StatusCode};
 use indicatif::{ProgressBar, ProgressStyle};
 use serde_json::Value;
 use tokio::time::{Instant, sleep};
 
-use crate::preheat::docker_credentials::{self, basic_authorization};
-use crate::preheat::{
+use super::docker_credentials;
+use darter_common::headers::basic_authorization;
+use darter_placement::preheat::{
     AGENT_STOPPED_MESSAGE, CANCELLED_MESSAGE_SUFFIX, NodeUnpack, PreheatError, PreheatKind,
     PreheatPhase, PreheatReply, PreheatRequest, PreheatStatus,
 };

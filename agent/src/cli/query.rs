@@ -6,7 +6,7 @@ use darter_tools::admin_client::AdminArgs;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-use crate::admin::OutagesView;
+use darter_admin::OutagesView;
 
 /// Arguments of the commands that print a list.
 #[derive(Clone, Debug, clap::Args)]

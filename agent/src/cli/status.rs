@@ -23,8 +23,8 @@ use super::hold;
 use super::pod::PodEnvironment;
 use super::query::{ListArgs, parse, parse_or_default};
 use super::words::{abbreviate, json_name, name_with_short_digest, table};
-use crate::admin::pull_summary::percent;
-use crate::admin::{MemberView, TaskView};
+use darter_admin::pull_summary::percent;
+use darter_admin::{MemberView, TaskView};
 
 /// The refresh interval of `status --watch`.
 const WATCH_INTERVAL: Duration = Duration::from_secs(2);

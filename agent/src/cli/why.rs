@@ -26,7 +26,7 @@ use serde_json::Value;
 use url::Url;
 
 use super::query::{parse, parse_or_default};
-use crate::admin::why::{WhyQuery, WhyView, parse_name};
+use darter_admin::why::{WhyQuery, WhyView, parse_name};
 
 /// Arguments of `darter why`.
 #[derive(Clone, Debug, clap::Args)]

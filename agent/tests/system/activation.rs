@@ -10,7 +10,7 @@ use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
 
-use darter_tools::demo::cluster::AgentProcess;
+use darter_demo::cluster::AgentProcess;
 use futures_util::future::join;
 use rustix::process::Signal;
 use serde_json::json;

@@ -9,10 +9,10 @@ use std::sync::Arc;
 use chaos_conformance::{
     CaseOutcome, CaseVerdict, ContentOrigin, RegistryTarget, differences, run,
 };
+use darter_demo::authority::CertificateAuthority;
+use darter_demo::image::DemoImage;
+use darter_demo::registry::{DemoRegistry, RegistryOptions};
 use darter_testing::{FakeRegistry, RegistryBug, ScriptedServer};
-use darter_tools::demo::authority::CertificateAuthority;
-use darter_tools::demo::image::DemoImage;
-use darter_tools::demo::registry::{DemoRegistry, RegistryOptions};
 use http::Uri;
 use serde_json::{Value, json};
 use tokio_rustls::TlsAcceptor;

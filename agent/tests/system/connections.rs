@@ -6,9 +6,9 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use darter_common::sizes::BuiltInLimits;
+use darter_demo::image::DemoBlob;
 use darter_testing::{ScriptedReply, digest, manifest, reply, right, said, serve};
 use darter_tools::client::MANIFEST_TYPE;
-use darter_tools::demo::image::DemoBlob;
 use serde_json::json;
 use tokio::time::Instant;
 

@@ -22,8 +22,8 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::{Arc, OnceLock};
 
 use darter_common::hash::sha256;
+use darter_demo::authority::CertificateAuthority;
 use darter_testing::{ScriptedReply, ScriptedServer, SeenRequest, reply};
-use darter_tools::demo::authority::CertificateAuthority;
 use rustls_pki_types::ServerName;
 use serde_json::json;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};

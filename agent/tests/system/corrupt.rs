@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use darter_tools::demo::image::DemoBlob;
+use darter_demo::image::DemoBlob;
 use futures_util::future::join_all;
 use http::StatusCode;
 use serde_json::json;

@@ -1,7 +1,7 @@
 //! Many clients on one agent: a shared pull, bounded memory for stalled clients, and the connection
 //! limit.
 
-use darter_tools::demo::image::DemoBlob;
+use darter_demo::image::DemoBlob;
 use futures_util::future::join_all;
 use futures_util::stream::{self, StreamExt as _};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use darter_common::sizes::BuiltInLimits;
+use darter_demo::image::DemoBlob;
 use darter_testing::{ScriptedReply, ScriptedServer, SeenRequest, digest, reply, right, said};
-use darter_tools::demo::image::DemoBlob;
 use http::StatusCode;
 use serde_json::json;
 

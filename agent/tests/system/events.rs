@@ -1,7 +1,7 @@
 //! Gossip events that announce which member has gained or lost a blob.
 
+use darter_demo::registry::RegistryStats;
 use darter_swarm::home::swarm::ADVERTISERS_MAX;
-use darter_tools::demo::registry::RegistryStats;
 use darter_tracker::Digest;
 use futures_util::future::join_all;
 use http::{Method, StatusCode};

@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use darter_common::sizes::BuiltInLimits;
+use darter_demo::image::DemoBlob;
 use darter_testing::{ScriptedReply, ScriptedServer, SeenRequest, reply, right, said, serve};
-use darter_tools::demo::image::DemoBlob;
 use futures_util::future::join_all;
 use http::StatusCode;
 use serde_json::{Value, json};

@@ -4,8 +4,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use darter_demo::image::DemoBlob;
 use darter_swarm::task::neighbour::BATCHES_PER_PEER_MAX;
-use darter_tools::demo::image::DemoBlob;
 use darter_tracker::TaskId;
 use futures_util::future::join_all;
 use tokio::time::Instant;

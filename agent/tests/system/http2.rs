@@ -5,8 +5,8 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use darter_demo::image::DemoBlob;
 use darter_testing::{ScriptedReply, reply};
-use darter_tools::demo::image::DemoBlob;
 use futures_util::future::join_all;
 use http::request::Builder;
 use http::{Method, Request, StatusCode};

@@ -4,10 +4,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU16, Ordering};
 
 use bytes::Bytes;
+use darter_demo::image::DemoBlob;
 use darter_testing::{
     FakeHub, ScriptedReply, ScriptedServer, SeenRequest, digest, reply, said, serve,
 };
-use darter_tools::demo::image::DemoBlob;
 use futures_util::future::join_all;
 use http::{Method, StatusCode};
 use serde_json::{Value, json};

@@ -6,9 +6,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::Duration;
 
+use darter_demo::image::DemoImage;
 use darter_testing::{ScriptedReply, ScriptedServer, reply, said, serve};
 use darter_tools::client::{MANIFEST_TYPE, RegistryClient, TransferProgress};
-use darter_tools::demo::image::DemoImage;
 use http::{Method, StatusCode};
 use serde_json::{Value, json};
 
@@ -307,7 +307,7 @@ async fn a_kept_image_survives_a_cluster_restart_until_released() {
 #[tokio::test(start_paused = true)]
 async fn via_credentials_are_used_below_their_path_and_reloaded() {
     for token_life in [None, Some(Duration::from_secs(60))] {
-        let registry = darter_tools::demo::registry::RegistryOptions {
+        let registry = darter_demo::registry::RegistryOptions {
             token_lifetime: token_life,
             ..private()
         };

@@ -6,9 +6,9 @@ use std::process::Command;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use darter_tools::demo::authority::CertificateAuthority;
-use darter_tools::demo::image::DemoImage;
-use darter_tools::demo::registry::DemoRegistry;
+use darter_demo::authority::CertificateAuthority;
+use darter_demo::image::DemoImage;
+use darter_demo::registry::DemoRegistry;
 use http::{Method, StatusCode};
 use rcgen::{CertificateParams, KeyPair};
 use rustls::{ClientConfig, RootCertStore};

@@ -7,8 +7,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use base64::Engine as _;
-use darter_tools::demo::authority::CertificateAuthority;
-use darter_tools::demo::cluster::Subnet;
+use darter_demo::authority::CertificateAuthority;
+use darter_demo::cluster::Subnet;
 use tempfile::TempDir;
 
 use crate::stage::{command, program};

@@ -5,9 +5,9 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use darter_common::sizes::BuiltInLimits;
+use darter_demo::image::DemoImage;
+use darter_demo::registry::{self, DemoRegistry};
 use darter_testing::{ScriptedReply, reply, right};
-use darter_tools::demo::image::DemoImage;
-use darter_tools::demo::registry::{self, DemoRegistry};
 use futures_util::StreamExt as _;
 use futures_util::future::join_all;
 use http::StatusCode;

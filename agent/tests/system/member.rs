@@ -7,10 +7,11 @@ use std::sync::{Arc, Mutex};
 
 use base64::Engine as _;
 use bytes::Bytes;
-use darter_common::metrics::Metrics;
+use darter_demo::image::DemoBlob;
 use darter_exchange::gossip::tracker::GossipTracker;
 use darter_exchange::gossip::{Gossip, GossipSettings};
 use darter_exchange::node::NodeHandle;
+use darter_metrics::Metrics;
 use darter_store::{self as store, Store};
 use darter_swarm::batch;
 use darter_swarm::identity::{ClusterKeys, NodeKey};
@@ -19,7 +20,6 @@ use darter_swarm::voucher::{PieceClaim, Voucher};
 use darter_swarm::wire::{
     Call, Offer, OpeningFrame, PieceReply, Reply, SessionFrame, TurnReply, VerificationShortcuts,
 };
-use darter_tools::demo::image::DemoBlob;
 use darter_tracker::memory::MemoryCluster;
 use darter_tracker::{
     Bitmap, Geometry, NodeId, PieceDigest, PieceIndex, PieceProof, PieceRange, PullOptions,

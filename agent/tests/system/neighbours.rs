@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use darter_common::image::OCI_MANIFEST;
+use darter_demo::image::DemoBlob;
 use darter_testing::{
     ScriptedReply, ScriptedServer, SeenRequest, digest, manifest, reply, right, said,
 };
-use darter_tools::demo::image::DemoBlob;
 use http::StatusCode;
 use serde_json::{Value, json};
 

@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
+use darter_demo::image::DemoBlob;
+use darter_demo::registry::RegistryOptions;
 use darter_swarm::wire::{CommandReply, OpeningFrame};
-use darter_tools::demo::image::DemoBlob;
-use darter_tools::demo::registry::RegistryOptions;
 use http::{Method, StatusCode};
 use serde_json::{Value, json};
 use tokio::sync::{Semaphore, watch};

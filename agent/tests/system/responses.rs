@@ -3,8 +3,8 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use darter_tools::demo::image::DemoImage;
-use darter_tools::demo::registry::DemoRegistry;
+use darter_demo::image::DemoImage;
+use darter_demo::registry::DemoRegistry;
 use futures_util::future::join_all;
 use http::{Method, StatusCode};
 use serde_json::{Value, json};

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use darter_tools::demo::registry::{BlobStats, RegistryStats};
+use darter_demo::registry::{BlobStats, RegistryStats};
 use futures_util::future::join_all;
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};

@@ -4,9 +4,9 @@ use std::fs;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use darter_demo::image::DemoBlob;
 use darter_swarm::identity::verify_proof_signature;
 use darter_testing::serve;
-use darter_tools::demo::image::DemoBlob;
 use darter_tracker::{PieceIndex, TaskId};
 use darter_transport::TransportMode;
 use serde_json::json;

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use darter_common::image::OCI_MANIFEST;
+use darter_demo::image::DemoBlob;
 use darter_testing::{ScriptedReply, SeenRequest, digest, manifest, reply, right, said, serve};
-use darter_tools::demo::image::DemoBlob;
 use futures_util::future::join_all;
 use serde_json::json;
 

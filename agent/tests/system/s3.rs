@@ -4,8 +4,8 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
+use darter_demo::image::DemoBlob;
 use darter_testing::{ScriptedReply, ScriptedServer, SeenRequest, reply, said, serve};
-use darter_tools::demo::image::DemoBlob;
 use futures_util::future::join_all;
 use http::Method;
 use serde_json::json;

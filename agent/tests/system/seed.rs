@@ -3,7 +3,7 @@
 
 use std::net::SocketAddr;
 
-use darter_tools::demo::image::DemoBlob;
+use darter_demo::image::DemoBlob;
 use futures_util::future::{join, join_all};
 use serde_json::json;
 

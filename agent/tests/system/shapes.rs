@@ -5,10 +5,10 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use darter_demo::cluster::AgentProcess;
+use darter_demo::image::DemoBlob;
 use darter_testing::{FakeRegistry, ScriptedReply, SeenRequest, digest, reply};
 use darter_tools::client::MANIFEST_TYPE;
-use darter_tools::demo::cluster::AgentProcess;
-use darter_tools::demo::image::DemoBlob;
 use futures_util::future::join_all;
 use http::{Method, StatusCode};
 use serde_json::json;

@@ -7,14 +7,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use darter_common::sizes::BuiltInLimits;
+use darter_demo::authority::CertificateAuthority;
+use darter_demo::cluster::{self, AgentProcess, LocalCluster, Subnet, UpstreamRegistry};
+use darter_demo::image::{DemoBlob, DemoImage};
+use darter_demo::registry::{self, BlobStats, DemoRegistry, RegistryStats};
 use darter_testing::{ScriptedReply, ScriptedServer, SeenRequest};
 use darter_tools::client::{
     BasicCredentials, ImagePullError, PulledImage, RegistryClient, TransferProgress,
 };
-use darter_tools::demo::authority::CertificateAuthority;
-use darter_tools::demo::cluster::{self, AgentProcess, LocalCluster, Subnet, UpstreamRegistry};
-use darter_tools::demo::image::{DemoBlob, DemoImage};
-use darter_tools::demo::registry::{self, BlobStats, DemoRegistry, RegistryStats};
 use darter_tracker::{Digest, Geometry, PieceIndex, PieceSize, PieceSizeRule};
 use futures_util::future::join_all;
 use http::StatusCode;

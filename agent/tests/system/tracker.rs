@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use darter_common::rate::BandwidthLimits;
 use darter_common::sizes::BuiltInLimits;
+use darter_demo::image::DemoBlob;
 use darter_exchange::gossip::tracker::GossipTracker;
 use darter_exchange::member_names::MemberNames;
 use darter_exchange::pull::{BlobRequest, PullContext, Pulls};
@@ -14,7 +15,6 @@ use darter_exchange::upload::{PeerStreamServer, Responders};
 use darter_swarm::identity::ClusterKeys;
 use darter_swarm::wire::{Call, Reply};
 use darter_testing::{ScriptedServer, SeenRequest, serve};
-use darter_tools::demo::image::DemoBlob;
 use darter_tracker::conformance::{self, Subjects};
 use darter_tracker::memory::MemoryCluster;
 use darter_tracker::{

@@ -1,9 +1,9 @@
 //! Consecutive turns from one peer share a stream.
 
+use darter_demo::image::DemoBlob;
 use darter_swarm::tuning::Tuning;
 use darter_swarm::upload::TURNS_AHEAD;
 use darter_swarm::wire::{PieceReply, TurnFrame, TurnReply};
-use darter_tools::demo::image::DemoBlob;
 use darter_tracker::TaskId;
 use darter_transport::{Peer, PeerStream};
 

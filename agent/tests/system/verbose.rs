@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::time::SystemTime;
 
 use darter_common::runtime::{CONNECTION_TEST_DIGEST, CONNECTION_TEST_REPOSITORY};
+use darter_demo::image::DemoBlob;
 use darter_tools::client::{RegistryClient, TransferProgress};
-use darter_tools::demo::image::DemoBlob;
 use http::header::USER_AGENT;
 use http::{HeaderMap, Method};
 use serde_json::{Value, json};

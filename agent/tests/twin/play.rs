@@ -8,10 +8,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use darter_common::clock::WallTime;
-use darter_common::metrics::Metrics;
+use darter_demo::authority::CertificateAuthority;
+use darter_demo::cluster::Subnet;
+use darter_metrics::Metrics;
 use darter_testing::digest;
-use darter_tools::demo::authority::CertificateAuthority;
-use darter_tools::demo::cluster::Subnet;
 use futures_util::FutureExt as _;
 use futures_util::future::LocalBoxFuture;
 use tokio::io::AsyncWriteExt as _;

@@ -1,5 +1,7 @@
 //! The HTTP headers that the agent and darter's own commands exchange, and helpers for any header.
 
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
 use http::{HeaderMap, HeaderName, HeaderValue};
 
 /// Asks the agent to serve a request from the swarm, whatever the configuration's `rules` say.
@@ -55,4 +57,10 @@ pub fn fits_in_cache_entry(headers: &HeaderMap, other_bytes: usize) -> bool {
         .iter()
         .map(|(name, value)| name.as_str().len() + value.len());
     other_bytes + field_sizes.sum::<usize>() <= ENTRY_BYTES_MAX
+}
+
+/// Returns the value of a Basic `Authorization` header.
+#[must_use]
+pub fn basic_authorization(user: &str, password: &str) -> String {
+    format!("Basic {}", STANDARD.encode(format!("{user}:{password}")))
 }

@@ -2,7 +2,7 @@
 //!
 //! This crate is internal: its items may change in any release.
 //!
-//! - General tools: [`metrics`], [`rate`] limits, the [`clock`], an [`expiring`] cache, request
+//! - General tools: [`rate`] limits, the [`clock`], an [`expiring`] cache, request
 //!   coalescing ([`single_flight`]), a bounded map ([`table`]), and a [`lock`] function that
 //!   ignores a mutex's poisoning.
 //! - Output: [`readable`] text, the output and exit codes of commands ([`terminal`]), a rotating
@@ -14,8 +14,8 @@
 //! - Nodes: their [`labels`], and selectors for them.
 //! - Clients: the [`quirks`] of client programs, the kinds of container [`runtime`], and the header
 //!   `Cache-Control` ([`cache_control`]).
-//! - Content: [`registry`] paths, [`image`] names and manifests, [`model`] names, a way to [`hash`]
-//!   bytes, and the [`sizes`] that decide how content is shared.
+//! - Content: [`registry`] paths, [`image`] names and manifests, [`model`] names, the
+//!   [`file_name`] of a URL, a way to [`hash`] bytes, and the [`sizes`] that decide how content is shared.
 //!
 //! Code that only one crate needs does not belong here.
 
@@ -23,6 +23,7 @@ pub mod cache_control;
 pub mod clock;
 pub mod dot_segments;
 pub mod expiring;
+pub mod file_name;
 pub mod hash;
 pub mod headers;
 pub mod host;
@@ -31,7 +32,6 @@ pub mod image;
 pub mod labels;
 pub mod lock;
 pub mod log_file;
-pub mod metrics;
 pub mod model;
 pub mod proxy_status;
 pub mod quirks;

@@ -21,9 +21,17 @@ const DARTER_MODULE_PREFIX: &str = "darter";
 /// The *components*: names that a filter may write after `darter_agent::` although their code is in
 /// another crate, each with the module that has that code. For example, `darter_agent::pull` stands
 /// for `darter_exchange::pull`.
-const COMPONENTS: [(&str, &str); 2] = [
+const COMPONENTS: [(&str, &str); 10] = [
     ("pull", "darter_exchange::pull"),
+    ("upload", "darter_exchange::upload"),
     ("gossip", "darter_exchange::gossip"),
+    ("store", "darter_store"),
+    ("proxy", "darter_proxy"),
+    ("net", "darter_transport"),
+    ("source", "darter_upstream"),
+    ("admin", "darter_admin"),
+    ("hold", "darter_placement::hold"),
+    ("preheat", "darter_placement::preheat"),
 ];
 
 /// An invalid filter.

@@ -24,8 +24,8 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use darter_common::metrics::Metrics;
 use darter_discovery::Seeds;
+use darter_metrics::Metrics;
 use darter_swarm::membership::MembershipError;
 use darter_swarm::rendezvous;
 use darter_tracker::{Geometry, NodeId, Role, TaskId};

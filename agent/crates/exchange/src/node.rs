@@ -20,7 +20,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use darter_common::clock;
-use darter_common::metrics::Metrics;
+use darter_metrics::Metrics;
 use darter_store::Store;
 use darter_swarm::membership::MembershipEvent;
 use darter_swarm::node::{Node, NodeMessage, NodeOutput, Reachability, SearchProgress};

@@ -355,7 +355,7 @@ pub(crate) mod tests {
     use std::path::Path;
 
     use darter_common::image::OCI_MANIFEST;
-    use darter_common::metrics::PieceOrigin;
+    use darter_metrics::PieceOrigin;
     use darter_store::{DiskSpace, HashedBytes, StoreSettings};
     use darter_swarm::identity::{ClusterKeys, NodeKey};
     use darter_tracker::{Geometry, PieceIndex, PieceSize};

@@ -58,7 +58,6 @@ use std::time::Duration;
 
 use darter_common::image::ImageReference;
 use darter_common::lock::lock;
-use darter_common::metrics::{DownUpstream, Metrics};
 use darter_config::{Config, RepositoryPolicies};
 use darter_exchange::gossip::{Member, Roster};
 use darter_exchange::members::ask_concurrently;
@@ -67,6 +66,7 @@ use darter_facts::FactStore;
 use darter_facts::members::MemberClient;
 use darter_facts::peer_probe::PeerProbes;
 use darter_facts::store::KeysOutlastingRotation;
+use darter_metrics::{DownUpstream, Metrics};
 use darter_store::Store;
 use darter_tracker::{NodeId, TaskId};
 use darter_transport::{NetError, PeerStream, Transport};

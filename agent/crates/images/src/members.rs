@@ -9,12 +9,12 @@ use std::collections::BTreeMap;
 use std::pin::pin;
 use std::time::Duration;
 
-use darter_common::metrics::DownUpstream;
 use darter_exchange::gossip::Member;
 use darter_exchange::members;
 use darter_facts::fact::{DatedCredentialsKey, FactRequest};
 use darter_facts::filter::FactFilter;
 use darter_facts::members::{MemberClient, ProbeRequest};
+use darter_metrics::DownUpstream;
 use darter_swarm::times;
 use darter_tracker::{NodeId, TaskId};
 use darter_transport::{NetError, PeerStream};

@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use darter_common::metrics::{Metrics, MissReason};
 use darter_common::table::LruTable;
 use darter_exchange::pull::{ClientIdentity, PullError, ReadIntent};
+use darter_metrics::{Metrics, MissReason};
 use darter_tracker::{Digest, TaskId};
 use darter_upstream::{Upstream, UpstreamRequest};
 use futures_util::future::BoxFuture;

@@ -8,13 +8,13 @@ use bytes::Bytes;
 use darter_common::cache_control::CacheControl;
 use darter_common::headers::FILE_REQUEST_HEADER;
 use darter_common::lock::lock;
-use darter_common::metrics::{MissReason, RequestedItem};
 use darter_common::quirks::{Quirk, Quirks};
 use darter_common::registry::{RegistryPath, Resource, is_content_digest};
 use darter_common::server::Server;
 use darter_common::url::{redact, redact_except_path};
 use darter_config::WhenRegistryDown;
 use darter_exchange::pull::{ImageNames, ReadIntent};
+use darter_metrics::{MissReason, RequestedItem};
 use darter_tracker::Digest;
 use darter_upstream::{Credentials, UpstreamRequest, UpstreamRequestBody, strip_credentials};
 use http::header::{

@@ -21,9 +21,9 @@ use std::ops::ControlFlow::{self, Break, Continue};
 use std::time::Duration;
 
 use darter_common::headers::list_elements;
-use darter_common::metrics::MissReason;
 use darter_common::quirks::Quirk;
 use darter_exchange::pull::PullError;
+use darter_metrics::MissReason;
 use darter_upstream::{FileVersion, UpstreamRequest};
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;

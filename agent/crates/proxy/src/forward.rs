@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
 use darter_common::http::BoxError;
-use darter_common::metrics::{Metrics, MissReason};
+use darter_metrics::{Metrics, MissReason};
 use darter_swarm::retry::ErrorClass;
 use darter_upstream::{
     Upstream, UpstreamError, UpstreamRequest, UpstreamRequestBody, error_class_of, is_redirect,

@@ -37,12 +37,12 @@ use std::iter;
 use std::sync::Arc;
 
 use darter_common::headers::detach_from_read_buffer;
-use darter_common::metrics::MissReason;
 use darter_common::quirks::Quirks;
 use darter_common::registry::{RegistryPath, Resource};
 use darter_common::server::Server;
 use darter_config::{HostNames, HostPattern, WhenRegistryDown};
 use darter_kubelet::CredentialProviders;
+use darter_metrics::MissReason;
 use darter_upstream::{Owner, Upstream, UpstreamRequest, UpstreamRequestBody};
 use http::header::RANGE;
 use http::request::Parts;

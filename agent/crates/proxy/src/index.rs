@@ -14,7 +14,7 @@ use std::sync::Arc;
 
 use darter_common::cache_control::CacheControl;
 use darter_common::headers::list_elements;
-use darter_common::metrics::MissReason;
+use darter_metrics::MissReason;
 use darter_upstream::{UpstreamError, UpstreamRequest, retain_headers};
 use futures_util::future::BoxFuture;
 use http::header::{ACCEPT, ACCEPT_ENCODING, CONTENT_TYPE, VARY};

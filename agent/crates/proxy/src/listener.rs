@@ -26,12 +26,12 @@ use std::time::Duration;
 
 use darter_common::http::Io;
 use darter_common::lock::lock;
-use darter_common::metrics::{Metrics, MissReason, RequestedItem, TunnelCounters};
 use darter_common::readable::error_chain;
 use darter_common::server::Server;
 use darter_exchange::reports::MemberQueries;
 use darter_facts::FactStore;
 use darter_images::Images;
+use darter_metrics::{Metrics, MissReason, RequestedItem, TunnelCounters};
 use darter_upstream::Upstream;
 use darter_upstream::dial::link::UpstreamStream;
 use futures_util::FutureExt as _;

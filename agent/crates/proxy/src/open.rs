@@ -17,9 +17,9 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use darter_common::http::BoxError;
-use darter_common::metrics::{FallbackReason, MissReason};
 use darter_common::readable::error_chain;
 use darter_exchange::pull::{BlobRequest, CorruptionEvidence, PullError, UpstreamTakeover};
+use darter_metrics::{FallbackReason, MissReason};
 use darter_swarm::retry::HEADERS_DELAY_MAX;
 use darter_tracker::{Digest, TaskId};
 use darter_upstream::{Credentials, UpstreamError, content_range, has_content_encoding};

@@ -1,6 +1,6 @@
 //! Requests that no other adapter understands. They go to their upstream unchanged.
 
-use darter_common::metrics::MissReason;
+use darter_metrics::MissReason;
 use futures_util::future::BoxFuture;
 
 use crate::adapter::{Adapter, Description, Services};

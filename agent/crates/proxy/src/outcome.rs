@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use darter_common::http::BoxError;
-use darter_common::metrics::MissReason;
+use darter_metrics::MissReason;
 use darter_swarm::retry::ErrorClass;
 use darter_tracker::TaskId;
 use darter_upstream::{UpstreamError, token};

@@ -10,11 +10,11 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use darter_common::headers::{FILE_REQUEST_HEADER, HUB_URL_HEADER};
-use darter_common::metrics::{Metrics, RequestedItem};
 use darter_common::registry::RegistryPath;
 use darter_common::runtime::Runtime;
 use darter_common::url::redact;
 use darter_facts::FactStore;
+use darter_metrics::{Metrics, RequestedItem};
 use darter_upstream::{Upstream, UpstreamRequestBody};
 use futures_util::future::{BoxFuture, join_all};
 use http::request::Parts;

@@ -46,8 +46,8 @@ mod withdraw;
 
 use std::sync::atomic::Ordering;
 
-use darter_common::metrics::MissReason;
 use darter_common::registry::Resource;
+use darter_metrics::MissReason;
 use darter_tracker::Digest;
 use darter_upstream::{Credentials, Owner, UpstreamError, is_redirect};
 use futures_util::future::BoxFuture;

@@ -9,12 +9,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use darter_common::clock::WallTime;
 use darter_common::headers::{PROGRESS_URL_HEADER, STALE_RESPONSE_HEADER};
-use darter_common::metrics::{Metrics, MissReason, RequestedItem};
 use darter_common::proxy_status::{PROXY_STATUS, value_for_agent_error};
 use darter_common::quirks::{self, Quirk};
 use darter_common::readable::error_chain;
 use darter_common::registry::Resource;
 use darter_config::HostPort;
+use darter_metrics::{Metrics, MissReason, RequestedItem};
 use darter_swarm::retry::ErrorClass;
 use darter_tracker::TaskId;
 use darter_upstream::dial::DialError;

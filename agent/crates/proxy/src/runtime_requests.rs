@@ -3,9 +3,9 @@
 //! runtime's pulls go through the agent.
 
 use darter_common::host::HostPort;
-use darter_common::metrics::Metrics;
 use darter_common::quirks;
 use darter_common::runtime::{Runtime, is_connection_test_path};
+use darter_metrics::Metrics;
 use http::header::AUTHORIZATION;
 use http::request::Parts;
 use http::{Method, StatusCode};

@@ -34,10 +34,10 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use darter_common::expiring::Expiring;
-use darter_common::metrics::MissReason;
 use darter_common::quirks::Quirk;
 use darter_common::readable::error_chain;
 use darter_exchange::pull::{BlobRequest, PullError, UpstreamTakeover};
+use darter_metrics::MissReason;
 use darter_upstream::{
     FilePart, FileVersion, UpstreamRequest, UpstreamRequestBody, VerbatimHeaders, content_range,
 };

@@ -12,10 +12,10 @@ use std::time::SystemTime;
 use std::{fmt, fs, io};
 
 use anyhow::Context as _;
-use darter_common::metrics::RuntimeRequest;
 use darter_common::readable::abbreviated_list;
 use darter_common::runtime::Runtime;
 use darter_config::HostPort;
+use darter_metrics::RuntimeRequest;
 use darter_tools::atomic_file;
 use rustix::fs::{Mode, OFlags};
 use serde::{Deserialize, Serialize};

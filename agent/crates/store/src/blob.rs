@@ -15,7 +15,7 @@ use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use darter_common::lock::lock;
-use darter_common::metrics::PieceOrigin;
+use darter_metrics::PieceOrigin;
 use darter_tracker::{Bitmap, Geometry, PieceDigest, PieceIndex, PieceProof, TaskId};
 use tokio::sync::watch;
 

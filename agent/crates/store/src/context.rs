@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
 use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::time::{Duration, Instant, SystemTime};
 
-use darter_common::metrics::Metrics;
+use darter_metrics::Metrics;
 use darter_tracker::TaskId;
 use tokio::sync::broadcast;
 use tokio_util::task::TaskTracker;

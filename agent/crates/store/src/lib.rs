@@ -123,7 +123,7 @@ use blob::in_use;
 use context::StoreContext;
 pub use context::{Store, StoreSettings};
 use darter_common::lock::lock;
-use darter_common::metrics::Metrics;
+use darter_metrics::Metrics;
 
 /// How many removals a subscriber of `Store::subscribe_to_removals` may lag behind. This is more
 /// than one [`Store::sweep`] evicts from a typical cache. A subscriber that lags further gets an

@@ -15,7 +15,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
-use darter_common::metrics::PieceOrigin;
+use darter_metrics::PieceOrigin;
 
 use darter_tracker::{Bitmap, Digest, Geometry, TaskId};
 

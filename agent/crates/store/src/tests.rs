@@ -22,8 +22,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use darter_common::hash::{sha256, sha512};
-use darter_common::metrics::PieceOrigin;
 use darter_common::rate::BandwidthLimit;
+use darter_metrics::PieceOrigin;
 use darter_tracker::{Digest, PieceDigest, PieceIndex, PieceProof, PieceSize, Signer};
 
 use super::directory::CacheArea;

@@ -12,7 +12,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use darter_common::clock;
 use darter_common::lock::lock;
-use darter_common::metrics::PieceOrigin;
+use darter_metrics::PieceOrigin;
 use darter_tracker::{PieceIndex, PieceProof};
 use tokio::sync::oneshot;
 

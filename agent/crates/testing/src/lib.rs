@@ -24,7 +24,7 @@ use http::{HeaderName, HeaderValue};
 pub use answers::{digest, manifest, manifest_of_layer, part, right, said, serve};
 pub use clock::{bound_jumps, bound_jumps_to, disable_pacing, frozen};
 pub use confine::is_confined;
-use darter_common::metrics::Metrics;
+use darter_metrics::Metrics;
 use darter_upstream::dial::proxies::Proxies;
 use darter_upstream::{ConnectionPolicy, Upstream, UpstreamRequest, UpstreamSettings};
 pub use hub::FakeHub;

@@ -114,11 +114,11 @@ impl TransferProgress {
         self.done_bytes.load(Ordering::Relaxed)
     }
 
-    pub(crate) fn set_expected_bytes(&self, bytes: u64) {
+    pub fn set_expected_bytes(&self, bytes: u64) {
         self.expected_bytes.store(bytes, Ordering::Relaxed);
     }
 
-    pub(crate) fn add_done_bytes(&self, bytes: u64) {
+    pub fn add_done_bytes(&self, bytes: u64) {
         self.done_bytes.fetch_add(bytes, Ordering::Relaxed);
     }
 }

@@ -22,7 +22,6 @@ mod headers;
 mod index;
 mod limit;
 mod model;
-pub mod name;
 mod netrc;
 pub mod options;
 mod output;
@@ -46,8 +45,8 @@ use http::header::AUTHORIZATION;
 use http::{HeaderMap, StatusCode, Uri};
 use url::Url;
 
-use crate::demo::progress::DisplayMode;
-use crate::demo::stop_signal;
+use crate::progress::DisplayMode;
+use crate::signals::stop_signal;
 use check::ExpectedChecksum;
 use darter_common::readable::{ByteSize, error_chain};
 use darter_common::terminal;
@@ -355,7 +354,7 @@ fn output_path(output: Option<&Path>, url: &Url) -> anyhow::Result<OutputPath> {
     // Parameters after a missing or escaped `?` may be secrets, and directories are widely readable.
     let has_parameters = |name: &String| name.contains(['?', '&', ';']) && name.contains('=');
     let name_in_url = || {
-        let name = name::from_url(url).filter(|name| !has_parameters(name));
+        let name = darter_common::file_name::from_url(url).filter(|name| !has_parameters(name));
         name.map(PathBuf::from)
     };
     let path = output.map(Path::to_owned).or_else(name_in_url);

@@ -1,24 +1,21 @@
-//! The commands that run outside the agent. [`get`] implements `darter get` and its imitation of
-//! Dragonfly's `dfget`, [`demo`] runs a cluster and a registry on one machine, and [`client`]
-//! simulates a container runtime.
+//! The commands that run outside the agent, and what all commands share.
 //!
 //! This crate is internal: its items may change in any release.
 //!
-//! The commands download through an agent as any other client does. [`hub`] decides whether a
-//! model comes from huggingface.co or from another hub. [`revision`] lists and selects the files of
-//! a model, for `get` and for the agent.
+//! [`get`] implements `darter get` and its imitation of Dragonfly's `dfget`, and [`client`]
+//! simulates a container runtime. Both download through an agent as any other client does. [`keys`]
+//! implements `darter gen-ca` and `darter secret`.
 //!
-//! [`keys`] implements `darter gen-ca` and `darter secret`. All commands can use [`admin_client`]
-//! for an agent's admin port, [`advice`] for the hints in error messages, [`usage_error`] to report
-//! an invalid command line, and [`atomic_file`] to write files.
+//! All commands can use [`admin_client`] for an agent's admin port, [`advice`] for the hints in
+//! error messages, [`usage_error`] to report an invalid command line, [`atomic_file`] to write
+//! files, and [`progress`] and [`signals`] while they work.
 
 pub mod admin_client;
 pub mod advice;
 pub mod atomic_file;
 pub mod client;
-pub mod demo;
 pub mod get;
-pub mod hub;
 pub mod keys;
-pub mod revision;
+pub mod progress;
+pub mod signals;
 pub mod usage_error;

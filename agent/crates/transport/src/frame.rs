@@ -9,7 +9,7 @@
 use std::net::SocketAddr;
 
 use bytes::{BufMut, Bytes, BytesMut};
-use darter_common::metrics::TransportKind;
+use darter_metrics::TransportKind;
 use darter_tracker::{NodeId, PieceSize};
 use futures_util::FutureExt as _;
 use serde::Serialize;

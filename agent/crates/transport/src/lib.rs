@@ -44,7 +44,7 @@ mod tests;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use darter_common::metrics::{FallbackToQuicReason, Metrics};
+use darter_metrics::{FallbackToQuicReason, Metrics};
 use darter_swarm::identity::{ClusterKeys, NodeKey};
 use darter_tracker::NodeId;
 use tokio::net::TcpListener;
@@ -52,7 +52,7 @@ use tokio::sync::{Mutex, mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
-pub use darter_common::metrics::TransportKind;
+pub use darter_metrics::TransportKind;
 pub use error::{FRAME_BYTES_MAX, NetError};
 pub use frame::{FrameReceiver, FrameSender, IncomingStream, PeerStream, decode, encode};
 pub use identity::{CertificateRefusal, CertifyError};

@@ -14,7 +14,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use darter_common::metrics::Metrics;
+use darter_metrics::Metrics;
 use darter_tracker::NodeId;
 use quinn::{Connection, ConnectionError, Endpoint, VarInt};
 use tokio::sync::{mpsc, oneshot};

@@ -7,7 +7,7 @@ use std::num::NonZeroUsize;
 use std::sync::Arc;
 
 use darter_common::expiring::Expiring;
-use darter_common::metrics::Metrics;
+use darter_metrics::Metrics;
 use tokio::time::Duration;
 use tracing::warn;
 

@@ -14,12 +14,12 @@ use tokio::time::timeout;
 
 use super::pods::{self, PodProblems};
 use super::{StatusArgs, StatusView, cross_zone_line, describe_savings};
-use crate::admin::pull_summary::percent;
-use crate::admin::{ClusterStatusEntry, DownUpstreamView, NodeHealthState};
 use crate::cli::images;
 use crate::cli::query::parse as parse_response;
 use crate::cli::words::{json_name, table};
-use crate::rollout::problems::PodProblem;
+use darter_admin::pull_summary::percent;
+use darter_admin::{ClusterStatusEntry, DownUpstreamView, NodeHealthState};
+use darter_rollout::problems::PodProblem;
 
 /// The problem that is shown for a node that does not answer.
 const SILENT_NODE_PROBLEM: &str =

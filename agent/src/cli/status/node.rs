@@ -11,12 +11,12 @@ use serde_json::{Value, json};
 
 use super::pods::{self, PodProblems};
 use super::{StatusArgs, StatusView, cross_zone_line, describe_savings};
-use crate::admin::pull_summary::PullSummary;
-use crate::admin::{
-    MissView, OutagesView, RUNTIME_NOT_CONNECTED_MESSAGE_START, UNSHARED_DOWNLOADS_MESSAGE_START,
-};
 use crate::cli::query::{fetch_misses, fetch_outages, parse_or_default};
 use crate::cli::words::{count_with_noun, format_duration_ms, name_with_short_digest};
+use darter_admin::pull_summary::PullSummary;
+use darter_admin::{
+    MissView, OutagesView, RUNTIME_NOT_CONNECTED_MESSAGE_START, UNSHARED_DOWNLOADS_MESSAGE_START,
+};
 
 /// The health checks that are hidden while they pass, because they rarely say anything of interest
 /// then. `--verbose` always shows them.

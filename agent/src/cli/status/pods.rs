@@ -7,8 +7,8 @@ use std::time::{Duration, SystemTime};
 use darter_common::terminal::print_to_stderr;
 use tokio::time::Instant;
 
-use crate::rollout::problems::PodProblem;
-use crate::rollout::{self, problems};
+use darter_rollout::problems;
+use darter_rollout::problems::PodProblem;
 
 pub(super) const HEALTH_CHECK_NAME: &str = "pod";
 
@@ -35,8 +35,8 @@ impl PodProblems {
             return;
         }
         let pods = match node {
-            Some(node) => rollout::agent_pods_of_node(node).await,
-            None => rollout::all_agent_pods().await,
+            Some(node) => darter_rollout::agent_pods_of_node(node).await,
+            None => darter_rollout::all_agent_pods().await,
         };
         let pods = pods.unwrap_or_else(|error| {
             print_to_stderr(&format!("the agents' pods were not checked: {error}"));

@@ -13,9 +13,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use darter_common::readable::{ByteSize, abbreviated_list, sanitized};
 
 use super::rollout::{self, NodePull};
-use crate::admin::pull_summary::{PullSummary, describe_byte_sources};
-use crate::admin::why::{Miss, NodeActivity, WhyQuery, WhyView};
 use crate::cli::words::{count_with_noun, format_duration_ms, name_with_short_digest};
+use darter_admin::pull_summary::{PullSummary, describe_byte_sources};
+use darter_admin::why::{Miss, NodeActivity, WhyQuery, WhyView};
 
 /// The most statements about failures and bypasses. Their texts may differ from node to node, so
 /// there could otherwise be one for each node.

@@ -14,10 +14,10 @@ use darter_exchange::pull::Wait;
 use darter_tools::advice;
 
 use super::answer::WhyReport;
-use crate::admin::OutagesView;
-use crate::admin::pull_summary::{PullSummary, percent};
-use crate::admin::why::{WhyQuery, WhyView};
 use crate::cli::words::{format_duration_ms, name_with_short_digest, table};
+use darter_admin::OutagesView;
+use darter_admin::pull_summary::{PullSummary, percent};
+use darter_admin::why::{WhyQuery, WhyView};
 
 /// The most pulls that the table shows without `--verbose`.
 const ROWS_MAX: usize = 10;

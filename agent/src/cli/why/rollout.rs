@@ -7,8 +7,8 @@
 use std::cmp::Reverse;
 use std::time::{Duration, SystemTime};
 
-use crate::admin::pull_summary::PullSummary;
-use crate::admin::why::WhyQuery;
+use darter_admin::pull_summary::PullSummary;
+use darter_admin::why::WhyQuery;
 
 /// A rollout ends when no node has pulled for this long. The gap must be long, because a rolling
 /// update waits for each pod to become ready before the next node pulls.

@@ -5,7 +5,7 @@ use std::io::Write as _;
 use std::process::Stdio;
 use std::time::Duration;
 
-use darter_tools::demo::registry::RegistryOptions;
+use darter_demo::registry::RegistryOptions;
 use http::StatusCode;
 use serde_json::json;
 

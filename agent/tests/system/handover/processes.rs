@@ -3,7 +3,7 @@
 use std::fs;
 use std::process::Stdio;
 
-use darter_tools::demo::cluster::AgentProcess;
+use darter_demo::cluster::AgentProcess;
 use rustix::process::Signal;
 use serde_json::json;
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use darter_demo::image::DemoBlob;
 use darter_testing::{FakeHub, ScriptedReply, ScriptedServer, SeenRequest, reply, said, serve};
-use darter_tools::demo::image::DemoBlob;
 use tokio::time::Instant;
 
 use crate::stage::{KIB, MIB, Stage};

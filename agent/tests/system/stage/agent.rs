@@ -6,10 +6,10 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::process::{Output, Stdio};
 
-use darter_tools::client::RegistryClient;
-use darter_tools::demo::cluster::{
+use darter_demo::cluster::{
     AgentProcess, command_without_user_env, disable_default_internet_servers,
 };
+use darter_tools::client::RegistryClient;
 use darter_tracker::Digest;
 use http::{HeaderMap, Method, StatusCode};
 use rustix::process::{Pid, Signal, kill_process};

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use darter_agent::app::RunningAgent;
 use darter_common::sizes::BuiltInLimits;
-use darter_tools::demo::cluster::AgentProcess;
+use darter_demo::cluster::AgentProcess;
 use tempfile::NamedTempFile;
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio_util::task::AbortOnDropHandle;

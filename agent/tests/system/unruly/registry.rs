@@ -11,8 +11,8 @@ use darter_testing::{
     self as origin, ScriptedReply, ScriptedServer, SeenRequest, digest, manifest, reply, said,
 };
 
+use darter_demo::image::DemoBlob;
 use darter_tools::client::MANIFEST_TYPE;
-use darter_tools::demo::image::DemoBlob;
 
 use super::cases::{CASES, UnrulyCase};
 use crate::stage::Stage;

@@ -4,7 +4,7 @@ use std::io;
 use std::time::Duration;
 
 use bytes::Bytes;
-use darter_tools::demo::authority::CertificateAuthority;
+use darter_demo::authority::CertificateAuthority;
 use futures_util::stream::{self, BoxStream, StreamExt as _};
 use http::{Request, Response};
 use http_body_util::StreamBody;

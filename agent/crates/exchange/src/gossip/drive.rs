@@ -10,9 +10,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use darter_common::clock::now;
-use darter_common::metrics::{self, Metrics};
 use darter_common::route;
 use darter_discovery::Seeds;
+use darter_metrics::{self as metrics, Metrics};
 use darter_swarm::announce::Announcer;
 use darter_swarm::holdings::Holdings;
 use darter_swarm::identity::{ClusterKeys, KeyId, NodeKey};

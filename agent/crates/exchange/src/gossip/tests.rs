@@ -177,9 +177,9 @@ async fn another_version_is_not_taken_for_another_secret() {
     assert_eq!(node.metrics.other_cluster_gossip_at(), None);
 }
 
-fn metrics_label() -> darter_common::metrics::DatagramDropLabel {
-    darter_common::metrics::DatagramDropLabel {
-        reason: darter_common::metrics::DatagramDropReason::OtherCluster,
+fn metrics_label() -> darter_metrics::DatagramDropLabel {
+    darter_metrics::DatagramDropLabel {
+        reason: darter_metrics::DatagramDropReason::OtherCluster,
     }
 }
 

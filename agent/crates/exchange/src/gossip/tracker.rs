@@ -9,7 +9,7 @@ use std::pin::pin;
 use std::sync::Arc;
 
 use darter_common::clock;
-use darter_common::metrics::Metrics;
+use darter_metrics::Metrics;
 use darter_swarm::node::{NodeView as _, Reachability, SearchProgress};
 use darter_swarm::times;
 use darter_swarm::wire::{Call, Reply};

@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use darter_common::clock;
-use darter_common::metrics::PieceOrigin;
+use darter_metrics::PieceOrigin;
 use darter_swarm::node::RequestNumber;
 use darter_swarm::upload::TurnTicket;
 use darter_swarm::wire::{Offer, SessionFrame};

@@ -5,9 +5,9 @@
 
 use std::sync::Arc;
 
-use darter_common::metrics::Metrics;
 use darter_common::rate::BandwidthLimits;
 use darter_common::sizes::BuiltInLimits;
+use darter_metrics::Metrics;
 use darter_store::{Blob, BlobStatus, Store, StoreError};
 use darter_swarm::identity::{ClusterKeys, NodeKey};
 use darter_swarm::node::SearchProgress;

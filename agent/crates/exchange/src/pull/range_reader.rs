@@ -20,7 +20,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
-use darter_common::metrics::FallbackReason;
+use darter_metrics::FallbackReason;
 use darter_swarm::retry::HEADERS_DELAY_MAX;
 use futures_util::future::BoxFuture;
 use futures_util::{FutureExt as _, StreamExt as _, TryFutureExt as _, TryStreamExt as _, stream};

@@ -8,7 +8,7 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use darter_common::clock;
-use darter_common::metrics::PieceOrigin;
+use darter_metrics::PieceOrigin;
 use darter_store::{Blob, HashedBytes, StoreError};
 use darter_swarm::task::RunId;
 use darter_swarm::{batch, times};

@@ -2,7 +2,7 @@
 //! does not describe the file, or does not let the client read it.
 
 use bytes::Bytes;
-use darter_common::metrics::MissReason;
+use darter_metrics::MissReason;
 use darter_tracker::Digest;
 use darter_upstream::{UpstreamError, UpstreamRequest, UpstreamRequestBody};
 use http::header::{CONTENT_TYPE, ETAG, IF_RANGE, LOCATION, RANGE};

@@ -1,10 +1,10 @@
 //! Recognises and parses the requests for *stores*, which here are the S3 servers that the
 //! configuration lists.
 
-use darter_common::metrics::MissReason;
 use darter_common::quirks::Quirk;
 use darter_common::registry::RegistryPath;
 use darter_common::server::Server;
+use darter_metrics::MissReason;
 use darter_upstream::{VerbatimHeaders, strip_hop_by_hop};
 use http::header::HOST;
 use http::request::Parts;

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use darter_common::http::Io;
 use darter_common::lock::lock;
-use darter_common::metrics::TunnelCounters;
 use darter_common::server::Server;
+use darter_metrics::TunnelCounters;
 use darter_upstream::dial::ATTEMPT_TIMEOUT;
 use darter_upstream::dial::link::UpstreamStream;
 use darter_upstream::{Upstream, UpstreamError, wait_until_transfer_is_idle};

@@ -10,7 +10,7 @@
 //! the upstream, it sends no probe and returns no status.
 
 use darter_common::headers::list_elements;
-use darter_common::metrics::MissReason;
+use darter_metrics::MissReason;
 use darter_swarm::retry::ErrorClass;
 use darter_upstream::{UpstreamError, is_redirect, token};
 use http::header::CONTENT_TYPE;

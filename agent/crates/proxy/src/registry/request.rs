@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use darter_common::clock::WallTime;
 use darter_common::expiring::Expiring;
-use darter_common::metrics::MissReason;
 use darter_common::registry::{RegistryPath, Resource, sibling_url};
 use darter_common::server::Server;
 use darter_common::single_flight::SingleFlight;
@@ -15,6 +14,7 @@ use darter_exchange::pull::ClientIdentity;
 use darter_facts::fact::{Fact, FactValue, Scope, Subject};
 use darter_facts::possession::repository_task;
 use darter_images::{ImageName, Images};
+use darter_metrics::MissReason;
 use darter_swarm::tags::TagUpdate;
 use darter_tracker::{Digest, TaskId};
 use darter_upstream::UpstreamRequest;

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::task::{Poll, ready};
 
-use darter_common::metrics::{FileFailure, Metrics};
+use darter_metrics::{FileFailure, Metrics};
 use futures_util::{StreamExt as _, stream};
 use tokio::time::Instant;
 

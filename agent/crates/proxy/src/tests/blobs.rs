@@ -4,8 +4,8 @@ use std::sync::Mutex;
 
 use bytes::Bytes;
 use darter_common::hash::sha256;
-use darter_common::metrics::{FallbackLabel, FallbackReason};
 use darter_exchange::pull::PullError;
+use darter_metrics::{FallbackLabel, FallbackReason};
 use darter_testing::{ScriptedReply, reply};
 use http::StatusCode;
 use http_body_util::BodyExt;

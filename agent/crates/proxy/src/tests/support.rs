@@ -9,12 +9,12 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use darter_common::metrics::Metrics;
 use darter_common::sizes::BuiltInLimits;
 use darter_config::{HostNames, WhenRegistryDown};
 use darter_exchange::pull::{
     BlobRequest, BlobStream, ClientIdentity, CorruptionEvidence, ImageNames, PullError, ReadIntent,
 };
+use darter_metrics::Metrics;
 use darter_swarm::wire::Note;
 use darter_testing::{self as testing, ScriptedReply, ScriptedServer, SeenRequest, reply};
 use darter_tracker::{Digest, TaskId};

@@ -14,9 +14,9 @@ use std::time::{Duration, SystemTime};
 
 use anyhow::Context as _;
 use darter_common::lock::lock;
-use darter_common::metrics::RuntimeRequest;
 use darter_common::runtime::{CONNECTION_TEST_DIGEST, CONNECTION_TEST_REPOSITORY, Runtime};
 use darter_config::HostPort;
+use darter_metrics::RuntimeRequest;
 use darter_proxy::NodeCertificate;
 use darter_tools::admin_client::AdminArgs;
 use darter_tools::client::RegistryClient;

@@ -1,8 +1,8 @@
 //! The test of a connection in the first pod on a node, where no agent runs yet.
 
 use bytes::Bytes;
-use darter_common::metrics::RuntimeRequest;
 use darter_common::runtime::Runtime;
+use darter_metrics::RuntimeRequest;
 use http_body_util::{BodyExt as _, Full};
 use hyper::body::Incoming;
 use hyper::server::conn::http2;

@@ -9,9 +9,9 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::*;
-use crate::demo::authority::CertificateAuthority;
-use crate::demo::image::DemoImage;
-use crate::demo::registry::{DemoRegistry, RegistryOptions};
+use darter_demo::authority::CertificateAuthority;
+use darter_demo::image::DemoImage;
+use darter_demo::registry::{DemoRegistry, RegistryOptions};
 
 /// A proxy that records request lines, and either opens tunnels or returns a fixed status.
 struct FakeProxy {

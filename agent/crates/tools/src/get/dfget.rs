@@ -31,7 +31,7 @@ use super::transfer::{BypassReason, TransferError, TransferEvent};
 use super::{
     GetContext, Interruption, output_path, run_interruptibly, state_directory, tls_option_warnings,
 };
-use crate::demo::progress::DisplayMode;
+use crate::progress::DisplayMode;
 use log::{DfgetLog, Level};
 
 /// The program name that selects this mode.

@@ -25,8 +25,8 @@ use url::Url;
 use super::output::OutputPath;
 use super::progress::TransferMeter;
 use super::request::describe_upstream_error;
-use super::{EXIT_STOPPED, GetContext, Interruption, fetch_with_progress, name, run_interruptibly};
-use crate::demo::progress::DisplayMode;
+use super::{EXIT_STOPPED, GetContext, Interruption, fetch_with_progress, run_interruptibly};
+use crate::progress::DisplayMode;
 
 /// The most files and directories per invocation. Exceeding it fails the command.
 const LINKS_MAX: usize = 100_000;
@@ -108,7 +108,7 @@ pub(super) async fn run(
         .options
         .output
         .clone()
-        .or_else(|| name::from_url(&root).map(PathBuf::from));
+        .or_else(|| darter_common::file_name::from_url(&root).map(PathBuf::from));
     let folder = folder.unwrap_or_else(|| PathBuf::from("."));
     let timeout = context.options.timeout;
     let mut counts = FileCounts::default();
@@ -371,7 +371,7 @@ fn resolve_link(base: &Url, relative_dir: &Path, target: &str) -> Option<IndexLi
     };
     let mut path = relative_dir.to_owned();
     for path_segment in rest.split('/') {
-        path.push(name::from_segment(path_segment)?);
+        path.push(darter_common::file_name::from_segment(path_segment)?);
     }
     Some(IndexLink {
         url,

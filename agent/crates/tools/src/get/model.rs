@@ -30,12 +30,12 @@ use super::progress::{MultiFileProgress, ProgressReporter, TransferMeter};
 use super::request::{AttemptError, describe_upstream_error};
 use super::transfer::TransferError;
 use super::{GetContext, fetch_and_describe, run_interruptibly};
-use crate::demo::progress::DisplayMode;
-use crate::hub::{self, TOKEN_VARIABLE};
-use crate::revision::{
+use crate::progress::DisplayMode;
+use darter_hub::revision::{
     ApiResponse, HubApi, HubRepository, RESPONSE_BYTES_MAX, RateLimitWaits, RateLimited, Revision,
     RevisionFile, is_outage_or_rate_limit,
 };
+use darter_hub::user::{self as hub, TOKEN_VARIABLE};
 
 /// The timeout for the body of a response of the hub's API.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);

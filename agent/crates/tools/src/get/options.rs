@@ -24,8 +24,8 @@ use url::Url;
 use super::check::ExpectedChecksum;
 use super::headers::{self, Header};
 use super::netrc;
-use crate::hub::{self, UserHub};
-use crate::revision::PatternArgs;
+use darter_hub::revision::PatternArgs;
+use darter_hub::user::{self as hub, UserHub};
 
 /// The default address of an agent's proxy.
 const DEFAULT_AGENT: &str = "127.0.0.1:65001";

@@ -10,7 +10,7 @@ use darter_common::lock::lock;
 use darter_common::readable::ByteSize;
 use indicatif::{ProgressBar, ProgressStyle};
 
-use crate::demo::progress::{DisplayMode, draw_during};
+use crate::progress::{DisplayMode, draw_during};
 
 /// The delay before the first progress line, if stderr is no terminal. Each interval doubles, to
 /// keep logs short.

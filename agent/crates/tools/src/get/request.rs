@@ -22,7 +22,7 @@ use super::options::GetOptions;
 use super::output::OutputError;
 use super::source::DirectClient;
 use crate::client::send_to_proxy;
-use crate::hub;
+use darter_hub::user as hub;
 
 /// The timeout for the agent's response headers. The agent first contacts the upstream, which may
 /// be far away.

@@ -333,7 +333,7 @@ async fn the_caller_can_trust_a_private_ca_or_skip_verification() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("f");
     let authority =
-        crate::demo::authority::CertificateAuthority::new("CA", &["localhost"]).unwrap();
+        darter_demo::authority::CertificateAuthority::new("CA", &["localhost"]).unwrap();
     let ca = folder.path().join("ca.crt");
     std::fs::write(&ca, authority.certificate_pem()).unwrap();
     let tls = authority.server_config("localhost").unwrap().into();

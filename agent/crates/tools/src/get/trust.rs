@@ -8,8 +8,8 @@ use std::collections::BTreeSet;
 use std::net::Ipv6Addr;
 use std::sync::Arc;
 
-use darter_common::metrics::Metrics;
 use darter_config as config;
+use darter_metrics::Metrics;
 use darter_upstream::dial::proxies::Proxies;
 use darter_upstream::dial::tls::RegistryTls;
 use darter_upstream::{Upstream, UpstreamSettings};

@@ -9,7 +9,7 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use darter_common::metrics::Metrics;
+use darter_metrics::Metrics;
 use tokio::time::{Duration, Instant, sleep, timeout};
 
 use crate::link::LiveConnections;

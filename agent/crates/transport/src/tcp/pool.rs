@@ -9,7 +9,7 @@ use std::num::NonZeroUsize;
 use std::sync::Arc;
 
 use darter_common::expiring::Expiring;
-use darter_common::metrics::Metrics;
+use darter_metrics::Metrics;
 use darter_tracker::NodeId;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{mpsc, oneshot};

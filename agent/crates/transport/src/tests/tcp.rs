@@ -1,6 +1,6 @@
 //! Behaviour specific to TCP: connection reuse, and the fallback to QUIC.
 
-use darter_common::metrics::TcpFallbackLabel;
+use darter_metrics::TcpFallbackLabel;
 
 use super::*;
 

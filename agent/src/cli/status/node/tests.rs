@@ -1,8 +1,8 @@
 //! The text and the JSON of `darter status`.
 
 use super::*;
-use crate::admin::example_report;
 use crate::cli::snapshot;
+use darter_admin::example_report;
 
 const MIB: u64 = 1 << 20;
 

@@ -7,7 +7,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use bytes::Bytes;
-use darter_common::metrics::PieceOrigin;
+use darter_metrics::PieceOrigin;
 use darter_store::{DiskSpace, HashedBytes, Store, StoreSettings};
 use darter_swarm::identity::{ClusterKeys, NodeKey};
 use darter_tracker::{Bitmap, Geometry, PieceIndex, PieceSize, Role};

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use darter_common::metrics::PieceOrigin;
+use darter_metrics::PieceOrigin;
 use darter_store::{DiskSpace, HashedBytes, Store, StoreSettings};
 use darter_tracker::{Geometry, PieceIndex, PieceProof, PieceSize, Signer, TaskId};
 

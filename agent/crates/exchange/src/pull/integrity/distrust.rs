@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use darter_common::metrics::FallbackReason;
+use darter_metrics::FallbackReason;
 use darter_store::verify::run_hashing;
 use darter_store::{Blob, SignedPieceStatement};
 use darter_swarm::batch;

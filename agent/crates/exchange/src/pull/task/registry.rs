@@ -10,8 +10,8 @@
 use std::time::{Duration, Instant};
 
 use darter_common::clock::{self, WallTime};
-use darter_common::metrics::FallbackReason;
 use darter_common::readable::error_chain;
+use darter_metrics::FallbackReason;
 use darter_swarm::node::Node;
 use darter_swarm::retry::ErrorClass;
 use darter_swarm::task::upstream_runs::READ_AHEAD_BATCHES_MAX;

@@ -1,0 +1,190 @@
+//! `/oapi/v1/jobs`, darter's implementation of the preheat API of Dragonfly 2, another peer-to-peer
+//! distributor. That API calls a preheat a *job*. The Harbor registry uses it from Harbor 2.12 on.
+//! Older versions of Harbor use the Dragonfly v1 API, which `admin::preheats` implements.
+
+use std::sync::Arc;
+
+use http::{Method, Request, StatusCode};
+use hyper::body::Incoming;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+use super::preheats::{error_response, json_response, read_json};
+use super::response::AdminResponse;
+use darter_placement::preheat::{self, PreheatPhase, PreheatStartOutcome, PreheatStatus, Preheats};
+
+/// The path at which Harbor checks that the agent is up.
+pub(super) const HARBOR_HEALTH_PATH: &str = "/healthy";
+
+const JOBS_PATH: &str = "/oapi/v1/jobs";
+
+/// How many leading hex digits of a preheat's ID form its job number, which is the job's `id` in
+/// this API. 13 digits are 52 bits, which every JSON parser can represent exactly.
+const JOB_NUMBER_HEX_DIGITS: usize = 13;
+
+/// A job request. Other Dragonfly fields, such as timeouts and clusters, are ignored.
+#[derive(Deserialize)]
+struct JobRequest {
+    #[serde(rename = "type")]
+    kind: String,
+    args: JobArgs,
+}
+
+#[derive(Deserialize)]
+struct JobArgs {
+    #[serde(rename = "type")]
+    kind: preheat::PreheatKind,
+    url: String,
+    /// Dragonfly's label that tells files with the same URL apart. It is not an image's tag.
+    #[serde(default)]
+    tag: Option<String>,
+    /// The query parameters to ignore when identifying a file, separated by `&`.
+    #[serde(default)]
+    filtered_query_params: Option<String>,
+    /// The headers to send to the upstream.
+    #[serde(default)]
+    headers: Option<std::collections::BTreeMap<String, Value>>,
+    #[serde(default)]
+    platform: Option<String>,
+    /// The nodes to preheat: all of them if the value is `all_peers`, and otherwise only this one.
+    #[serde(default)]
+    scope: Option<String>,
+    /// Whether the nodes also unpack the image. Harbor does not send this field, and the
+    /// repository's `unpack` setting then applies.
+    #[serde(default)]
+    unpack: Option<bool>,
+}
+
+/// The state of a preheat, in the form of a Dragonfly job.
+#[derive(Serialize)]
+struct JobReply<'a> {
+    id: u64,
+    created_at: &'a str,
+    updated_at: &'a str,
+    #[serde(rename = "type")]
+    kind: &'static str,
+    state: &'static str,
+    result: JobResult<'a>,
+}
+
+#[derive(Serialize)]
+struct JobResult<'a> {
+    /// Empty unless the job has failed.
+    job_states: Vec<JobFailure<'a>>,
+}
+
+#[derive(Serialize)]
+struct JobFailure<'a> {
+    state: &'static str,
+    error: &'a str,
+    /// A field of Dragonfly's format, for which darter has no content. It serialises as `[]`.
+    results: [(); 0],
+}
+
+impl From<JobArgs> for preheat::PreheatRequest {
+    fn from(args: JobArgs) -> Self {
+        let non_empty = |text: Option<String>| text.filter(|text| !text.is_empty());
+        Self {
+            keep: None,
+            unpack: args.unpack,
+            kind: args.kind,
+            url: args.url,
+            filter: non_empty(args.filtered_query_params),
+            identifier: non_empty(args.tag),
+            headers: args.headers.unwrap_or_default(),
+            platform: non_empty(args.platform),
+            nodes: args
+                .scope
+                .filter(|scope| scope == "all_peers")
+                .map(|_| "all".to_owned()),
+            include: Vec::new(),
+            exclude: Vec::new(),
+        }
+    }
+}
+
+/// Returns whether this module handles a path.
+pub(super) fn handles(path: &str) -> bool {
+    path == HARBOR_HEALTH_PATH || path == JOBS_PATH || path.starts_with("/oapi/v1/jobs/")
+}
+
+/// Handles a request that has passed the admin port's access check.
+pub(super) async fn handle(request: Request<Incoming>, preheats: &Arc<Preheats>) -> AdminResponse {
+    let path = request.uri().path().to_owned();
+    if path == HARBOR_HEALTH_PATH {
+        return json_response(StatusCode::OK, &"OK");
+    }
+    let job_number = path
+        .strip_prefix("/oapi/v1/jobs/")
+        .filter(|number| !number.is_empty());
+    match (request.method().clone(), job_number) {
+        (Method::POST, None) => match read_json::<JobRequest>(request).await {
+            Ok(job) => start(job, preheats),
+            Err(error_reply) => error_reply,
+        },
+        (Method::GET, Some(job_number)) => {
+            let preheat_id = job_number.parse().ok().and_then(|number: u64| {
+                let id_prefix = format!("{number:0JOB_NUMBER_HEX_DIGITS$x}");
+                preheats.find_full_id(&id_prefix)
+            });
+            match preheat_id.and_then(|id| preheats.status_of(&id)) {
+                Some(status) => json_response(StatusCode::OK, &job_reply(&status)),
+                None => error_response(StatusCode::NOT_FOUND, "there is no such job"),
+            }
+        }
+        _ => error_response(
+            StatusCode::METHOD_NOT_ALLOWED,
+            "POST /oapi/v1/jobs, GET /oapi/v1/jobs/ID",
+        ),
+    }
+}
+
+/// Handles `POST /oapi/v1/jobs`.
+fn start(job: JobRequest, preheats: &Arc<Preheats>) -> AdminResponse {
+    if job.kind != "preheat" {
+        return error_response(
+            StatusCode::UNPROCESSABLE_ENTITY,
+            "the only supported job type is preheat",
+        );
+    }
+    match preheats.start(job.args.into()) {
+        // `RecentlySucceeded` means that the same preheat has succeeded within
+        // `preheat::SUCCESS_TTL`, so no new one has started.
+        Ok(PreheatStartOutcome::Started(id) | PreheatStartOutcome::RecentlySucceeded(id)) => {
+            match preheats.status_of(&id) {
+                Some(status) => json_response(StatusCode::OK, &job_reply(&status)),
+                // Meanwhile the preheat has been cancelled, or forgotten because only
+                // `preheat::HISTORY_MAX` preheats are remembered.
+                None => error_response(
+                    StatusCode::NOT_FOUND,
+                    "the job was dropped immediately; try again",
+                ),
+            }
+        }
+        Err(refusal) => error_response(refusal.status(), &refusal.to_string()),
+    }
+}
+
+fn job_reply(status: &PreheatStatus) -> JobReply<'_> {
+    let phase = &status.status;
+    let state = match phase {
+        PreheatPhase::Running => "PENDING",
+        PreheatPhase::Success => "SUCCESS",
+        PreheatPhase::Failed => "FAILURE",
+    };
+    let failure = (*phase == PreheatPhase::Failed).then_some(JobFailure {
+        state,
+        error: &status.error_msg,
+        results: [],
+    });
+    JobReply {
+        id: u64::from_str_radix(&status.id[..JOB_NUMBER_HEX_DIGITS], 16).unwrap_or_default(),
+        created_at: &status.start_time,
+        updated_at: status.finish_time.as_ref().unwrap_or(&status.start_time),
+        kind: "preheat",
+        state,
+        result: JobResult {
+            job_states: failure.into_iter().collect(),
+        },
+    }
+}

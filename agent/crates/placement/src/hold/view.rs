@@ -1,0 +1,199 @@
+//! The state of each entry of `hold` in the whole cluster, as the members report it.
+//!
+//! `hold` is a section of the configuration. Each of its *entries* is an image, a model or a file
+//! that chosen nodes must always have.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use darter_common::readable::{ByteSize, abbreviated_list, sanitized};
+use darter_common::url::redact;
+use darter_config::hold::{HoldEntry, HoldSource};
+use darter_exchange::command::Commander;
+use darter_exchange::members::MemberResponse;
+use darter_swarm::wire::{HoldQuery, HoldState};
+use darter_tracker::Role;
+use futures_util::future::OptionFuture;
+use serde::{Deserialize, Serialize};
+
+use super::status::{HoldStatus, entry_id};
+
+/// The line for an agent that has not applied the newest list of entries yet.
+const OUTDATED_LIST_LINE: &str = "this agent has not applied the newest ConfigMap yet. That takes \
+    up to two minutes. If settings other than `hold` have changed, the pod must be replaced";
+
+/// The state of one entry in the cluster, as the admin port's `/api/v1/hold` reports it.
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct EntryView {
+    pub name: String,
+    /// The image, the model or the file's URL. A URL's secrets are removed.
+    pub source: String,
+    /// The number of nodes that the entry's label selector matches. A node also counts if it is
+    /// unknown whether the selector matches, for example because the node does not reply.
+    pub nodes: usize,
+    /// The number of those nodes that have all of the entry.
+    pub ready: usize,
+    /// Whether the entry selects at least one node, all selected nodes have it, and this agent
+    /// knows all members.
+    pub is_ready: bool,
+    /// A line for each state, with the nodes that are in it.
+    pub states: Vec<String>,
+}
+
+impl EntryView {
+    /// Returns the entry as text.
+    pub fn lines(&self) -> Vec<String> {
+        let Self {
+            name,
+            source,
+            nodes,
+            ready,
+            ..
+        } = self;
+        let heading = format!("{name} ({source}) is ready on {ready} of {nodes} nodes");
+        let states = self.states.iter().map(|state| format!("  {state}"));
+        [heading]
+            .into_iter()
+            .chain(states)
+            .map(|line| sanitized(&line).into_owned())
+            .collect()
+    }
+
+    /// Marks the entry as not ready, because this agent has not applied the newest list of entries
+    /// yet.
+    pub fn mark_list_outdated(&mut self) {
+        self.is_ready = false;
+        self.states.push(OUTDATED_LIST_LINE.to_owned());
+    }
+
+    /// Summarises one entry. `node_states` has each node's name and its state for the entry.
+    fn summarise(
+        entry: &HoldEntry,
+        node_states: Vec<(&str, HoldState)>,
+        knows_all_members: bool,
+    ) -> Self {
+        let selected = Vec::from_iter(
+            node_states
+                .iter()
+                .filter(|(_, state)| *state != HoldState::Unselected),
+        );
+        let is_ready = |(_, state): &&&(&str, HoldState)| matches!(state, HoldState::Ready { .. });
+        let ready_count = selected.iter().filter(is_ready).count();
+        // `bytes` is the total that a node must download. It is 0 while the node does not know it.
+        let done_and_total_bytes = selected.iter().filter_map(|(_, state)| match state {
+            HoldState::Working { done, bytes } if *bytes > 0 => Some((*done, *bytes)),
+            _ => None,
+        });
+        // All nodes that are fetching the entry share one text. Of the nodes that know their total,
+        // it describes the one that has downloaded the least.
+        let working_text = match done_and_total_bytes.min() {
+            None => "asking its source".to_owned(),
+            Some((done, total)) if done >= total => "writing or unpacking".to_owned(),
+            Some((done, total)) => {
+                format!(
+                    "fetching, at least {} of {}",
+                    ByteSize(done),
+                    ByteSize(total)
+                )
+            }
+        };
+        let mut nodes_by_state_text = BTreeMap::<String, Vec<&str>>::new();
+        for (node, state) in &selected {
+            nodes_by_state_text
+                .entry(describe(state, &working_text))
+                .or_default()
+                .push(node);
+        }
+        nodes_by_state_text
+            .values_mut()
+            .for_each(|nodes| nodes.sort_unstable());
+        let line = |(state, nodes)| format!("{}: {state}", abbreviated_list(nodes));
+        let mut states = Vec::from_iter(nodes_by_state_text.into_iter().map(line));
+        if selected.is_empty() {
+            states.push(format!(
+                "no node matches the selector {}",
+                entry.node_selector
+            ));
+        }
+        Self {
+            name: entry.name.clone(),
+            source: match entry.parsed_source() {
+                Ok(HoldSource::Image(_) | HoldSource::Model(_)) => entry.source.clone(),
+                _ => redact(&entry.source),
+            },
+            nodes: selected.len(),
+            ready: ready_count,
+            is_ready: knows_all_members && ready_count > 0 && ready_count == selected.len(),
+            states,
+        }
+    }
+}
+
+/// Describes a state. All nodes that are fetching the entry share `working_text`, so that they
+/// appear on one line.
+fn describe(state: &HoldState, working_text: &str) -> String {
+    match state {
+        // `problem` says why the last check for a new revision has failed, or else how the entry
+        // could take less disk space.
+        HoldState::Ready { commit, problem } => {
+            let commit = commit.as_ref().map(|commit| format!(" at {commit}"));
+            let problem = problem.as_ref().map(|problem| format!(", but {problem}"));
+            format!(
+                "ready{}{}",
+                commit.unwrap_or_default(),
+                problem.unwrap_or_default()
+            )
+        }
+        HoldState::Working { .. } => working_text.to_owned(),
+        HoldState::Failed(reason) => reason.clone(),
+        // `Unselected` does not occur, because the caller leaves those nodes out.
+        HoldState::EntryNotConfigured | HoldState::Unselected => {
+            "its configuration does not have this entry yet".to_owned()
+        }
+    }
+}
+
+/// Asks all members for their state of each entry in this node's configuration. `commander` sends
+/// the query to the peers, and is `None` if the agent runs without peers. `knows_all_members` is
+/// `false` while this node's list of members may be incomplete, as during a peer's hot restart. If
+/// `upstream_check_age_max` returns a duration for an entry's name, members check that entry's
+/// upstream for a new revision, unless they have checked it within that duration.
+pub async fn collect_entry_views(
+    local_status: &HoldStatus,
+    commander: Option<&Commander>,
+    knows_all_members: bool,
+    upstream_check_age_max: impl Fn(&str) -> Option<Duration>,
+) -> Vec<EntryView> {
+    let query = |entry: &HoldEntry| HoldQuery {
+        entry_id: entry_id(entry),
+        node_selector: entry.node_selector.clone(),
+        upstream_check_age_max: upstream_check_age_max(&entry.name),
+    };
+    let entries = local_status.entries();
+    let queries = Vec::from_iter(entries.iter().map(query));
+    let commander = commander.filter(|_| !queries.is_empty());
+    let ask_peers = OptionFuture::from(commander.map(|commander| commander.query_hold(&queries)));
+    let (local_report, peer_responses) = tokio::join!(local_status.report(&queries), ask_peers);
+    // Each node's name, and its states in the order of `entries`.
+    let mut nodes = vec![(local_report.name, local_report.states)];
+    let peer_responses = peer_responses.into_iter().flatten();
+    // No entry selects a seed, so a seed is not counted even if it does not reply.
+    for (member, response) in peer_responses.filter(|(member, _)| member.role != Role::Seed) {
+        let without_report = |reason: &str| {
+            let states = vec![HoldState::Failed(reason.to_owned()); queries.len()];
+            (member.peer_address.to_string(), states)
+        };
+        nodes.push(match response {
+            MemberResponse::Replied(report) => (report.name, report.states),
+            MemberResponse::Unsupported => without_report("an earlier release runs there"),
+            MemberResponse::NoResponse => without_report("no answer"),
+        });
+    }
+    let view = |(index, entry): (usize, &HoldEntry)| {
+        let states = nodes
+            .iter()
+            .filter_map(|(name, states)| Some((name.as_str(), states.get(index)?.clone())));
+        EntryView::summarise(entry, states.collect(), knows_all_members)
+    };
+    entries.iter().enumerate().map(view).collect()
+}

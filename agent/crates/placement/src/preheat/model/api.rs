@@ -1,0 +1,155 @@
+//! Lets one node make each call to the model hub's API for the whole cluster.
+//!
+//! The API's responses about a commit, which list its files or describe it, never change. The proxy
+//! saves them as *documents*: small responses whose body is in the cache and whose headers are a
+//! fact, so that all nodes can read them. When many nodes need the same document at once, a *note*
+//! shows that one node is fetching it. A note is a short text that a home stores for the cluster,
+//! here under an ID derived from the document's URL. A lost note only causes a further call to the
+//! hub.
+
+use std::collections::BTreeMap;
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use bytes::Bytes;
+use darter_common::hash::sha256;
+use darter_common::lock::lock;
+use darter_exchange::pull::Pulls;
+use darter_hub::revision::{ApiResponse, HubApi};
+use darter_tracker::TaskId;
+use http::Uri;
+use tokio::time::{Instant, sleep};
+
+use crate::preheat::client::PreheatClient;
+use crate::preheat::error::FetchError;
+
+/// How long a node waits for others to fetch a document, before it calls the hub itself.
+const WAIT_MAX: Duration = Duration::from_secs(10);
+
+/// How often a waiting node reads the note. Once the note is cleared, the node waits this long
+/// again, so that the fetched document can become known to the other members.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// How long a node waits after writing the note, before it reads the note again. Several nodes may
+/// have found no note and written their own. The last write replaces the others, and the node that
+/// still reads its own text fetches the document.
+const SETTLE_TIME: Duration = Duration::from_millis(50);
+
+/// The hub's API, with the cluster's saved responses in front of it.
+pub(super) struct ClusterCachedHubApi<'a> {
+    pub(super) client: &'a PreheatClient,
+    pub(super) pulls: &'a Pulls,
+    /// The bodies of the documents that have been read, by the task that stores each.
+    pub(super) documents: Mutex<BTreeMap<TaskId, Bytes>>,
+    has_met_outage: AtomicBool,
+}
+
+impl<'a> ClusterCachedHubApi<'a> {
+    pub(super) fn new(client: &'a PreheatClient, pulls: &'a Pulls) -> Self {
+        Self {
+            client,
+            pulls,
+            documents: Mutex::default(),
+            has_met_outage: AtomicBool::new(false),
+        }
+    }
+
+    /// Returns whether a document could not be read, because the hub was down or rate-limited.
+    pub(super) fn has_met_outage(&self) -> bool {
+        self.has_met_outage.load(Ordering::Relaxed)
+    }
+
+    /// Reads a document from the cluster, or fetches it for the cluster.
+    async fn document(&self, url: &Uri) -> Result<ApiResponse, FetchError> {
+        let note_id = TaskId::blob(sha256(format!("darter: who fetches {url}").as_bytes()));
+        let deadline = Instant::now() + WAIT_MAX;
+        loop {
+            if let Some(saved) = self.client.saved_hub_response(url).await {
+                return Ok(saved);
+            }
+            if Instant::now() >= deadline {
+                return self.client.fetch_hub_api_response(url).await;
+            }
+            if self.try_claim(note_id).await {
+                // The document, or the grant that lets these credentials read it, may have been
+                // recorded meanwhile.
+                let response = match self.client.saved_hub_response(url).await {
+                    Some(saved) => Ok(saved),
+                    None => self.client.fetch_hub_api_response(url).await,
+                };
+                // An empty text clears the note, which ends the wait of the other nodes.
+                self.pulls
+                    .read_or_write_note(note_id, Some(Vec::new()))
+                    .await;
+                return response;
+            }
+            while Instant::now() < deadline && self.is_claimed(note_id).await {
+                sleep(POLL_INTERVAL).await;
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Returns whether a node is fetching the document. A note older than `WAIT_MAX` is taken to be
+    /// from a node that has died.
+    async fn is_claimed(&self, note_id: TaskId) -> bool {
+        // Without a new text, the note is only read.
+        let (text, age) = self.pulls.read_or_write_note(note_id, None).await;
+        !text.is_empty() && age < WAIT_MAX
+    }
+
+    /// Writes the note, unless another node is fetching the document. Returns whether this node is
+    /// to fetch it.
+    async fn try_claim(&self, note_id: TaskId) -> bool {
+        if self.is_claimed(note_id).await {
+            return false;
+        }
+        // A random text tells this node's note from those of other nodes.
+        let own_text = rand::random::<[u8; 16]>().to_vec();
+        self.pulls
+            .read_or_write_note(note_id, Some(own_text.clone()))
+            .await;
+        sleep(SETTLE_TIME).await;
+        let (current_text, _age) = self.pulls.read_or_write_note(note_id, None).await;
+        // The note is empty if its home does not respond, or if another node has cleared it. This
+        // node then fetches the document too, unless the cluster has saved it meanwhile.
+        current_text == own_text || current_text.is_empty()
+    }
+}
+
+impl HubApi for ClusterCachedHubApi<'_> {
+    type Error = FetchError;
+
+    async fn get(&self, url: &Uri) -> Result<ApiResponse, FetchError> {
+        // Only the responses about a commit are read from the cluster, because other responses can
+        // change.
+        let is_at_commit = url.path().split('/').any(is_commit);
+        // `document_task_namer` computes the task under which a document of one repository is
+        // saved. The repository is determined anew for each URL: after a rename, the later pages of
+        // a listing are saved under the repository's new name. `hub_documents` returns `None` if
+        // the cluster does not save this repository's documents.
+        let document_task_namer = self.client.hub_documents(url.clone());
+        let Some(document_task_namer) = document_task_namer.filter(|_| is_at_commit) else {
+            return self.client.fetch_hub_api_response(url).await;
+        };
+        let response = self.document(url).await.inspect_err(|error| {
+            self.has_met_outage
+                .fetch_or(error.is_outage_or_rate_limit(), Ordering::Relaxed);
+        })?;
+        let body = &response.body;
+        if let Some(task) = document_task_namer.task(sha256(body), body.len() as u64) {
+            lock(&self.documents).insert(task, body.clone());
+        }
+        Ok(response)
+    }
+
+    fn is_outage_or_rate_limit(error: &FetchError) -> bool {
+        error.is_outage_or_rate_limit()
+    }
+}
+
+/// Returns whether a revision is a full commit hash, as opposed to a branch or a tag.
+pub(super) fn is_commit(revision: &str) -> bool {
+    revision.len() == 40 && revision.bytes().all(|byte| byte.is_ascii_hexdigit())
+}
