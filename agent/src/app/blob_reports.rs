@@ -13,7 +13,8 @@ use darter_exchange::gossip::tracker::GossipTracker;
 use darter_exchange::pull::{Pulls, RuntimeBlobSharer};
 use darter_store::Store;
 use darter_swarm::membership::Roster;
-use darter_tracker::NodeId;
+use darter_swarm::times;
+use darter_tracker::{NodeId, TaskId};
 use tokio::sync::watch;
 
 /// Only this many of the most recently used blobs are reported.
@@ -41,13 +42,16 @@ impl BlobReporter {
     /// Reports the most recently used blobs to their homes. When members join, it reports the
     /// blobs whose home is now one of them. After an isolation, it reports everything again. An
     /// isolation ends when a member responds, or after a backoff. In the second case, the reports
-    /// also show whether members are reachable again. Returns when gossip has ended.
+    /// also show whether members are reachable again. A failed report is repeated. Returns when
+    /// gossip has ended.
     pub(super) async fn run(&self) {
         let mut roster = self.gossip.roster();
         wait_for_members(roster.clone()).await;
         // The other members at the time of the last round of reports.
         let mut previous_members = BTreeSet::new();
         let mut isolations_seen = self.tracker.isolation_count();
+        let mut unreported = BTreeSet::new();
+        let mut retry_delay = times::BACKOFF;
         loop {
             let members: BTreeSet<NodeId> = roster
                 .borrow_and_update()
@@ -59,16 +63,23 @@ impl BlobReporter {
             let joined: BTreeSet<NodeId> = members.difference(&previous_members).copied().collect();
             let has_member_left = !previous_members.is_subset(&members);
             previous_members = members;
-            if reports_all_blobs || has_member_left || !joined.is_empty() {
+            if reports_all_blobs || has_member_left || !joined.is_empty() || !unreported.is_empty()
+            {
                 // When a member leaves, the tasks whose home it was get new homes, which can search
                 // for the holders. Large files (see `report_blobs`) are the exception. A member
                 // that wants such a file starts no search. Unless the home already knows a holder,
                 // the member pulls the file's parts, which are other tasks. So large files are
                 // reported whenever a member has left.
-                let is_selected = |home, is_large_file| {
-                    reports_all_blobs || joined.contains(&home) || has_member_left && is_large_file
+                let is_selected = |task, home, is_large_file| {
+                    reports_all_blobs
+                        || joined.contains(&home)
+                        || has_member_left && is_large_file
+                        || unreported.contains(&task)
                 };
-                self.report_blobs(is_selected).await;
+                unreported = self.report_blobs(is_selected).await;
+            }
+            if unreported.is_empty() {
+                retry_delay = times::BACKOFF;
             }
             // An isolation may have started and ended during the reports. With an empty
             // `previous_members`, the next round reports everything again.
@@ -88,14 +99,22 @@ impl BlobReporter {
                     isolations_seen = self.tracker.isolation_count();
                     previous_members.clear();
                 }
+                () = tokio::time::sleep(retry_delay), if !unreported.is_empty() => {
+                    retry_delay = times::BACKOFF_MAX.min(retry_delay * 2);
+                }
             }
         }
     }
 
-    /// Reports the local blobs for which `is_selected` is true. That function receives the blob's
-    /// home, and whether the blob is a *large file*: a file without a digest that this node stores
-    /// as one task, although a file of its length is normally shared in parts.
-    async fn report_blobs(&self, is_selected: impl Fn(NodeId, bool) -> bool) {
+    /// Reports the local blobs for which `is_selected` is true. That function receives the blob,
+    /// its home, and whether it is a *large file*: a file without a digest that this node stores as
+    /// one task, although a file of its length is normally shared in parts. Returns the blobs whose
+    /// report has failed.
+    async fn report_blobs(
+        &self,
+        is_selected: impl Fn(TaskId, NodeId, bool) -> bool,
+    ) -> BTreeSet<TaskId> {
+        let mut unreported = BTreeSet::new();
         for (task, geometry) in self.store.recent_tasks(REPORTED_BLOBS_MAX) {
             let Some(home) = self.tracker.home(&task) else {
                 continue;
@@ -107,14 +126,19 @@ impl BlobReporter {
                     .built_in_limits()
                     .exceeds_split_threshold(geometry.length());
             // A running pull has already registered with its home, and sends its own reports.
-            if is_selected(home, is_large_file) && !self.pulls.running.tasks().contains(&task) {
+            if is_selected(task, home, is_large_file) && !self.pulls.running.tasks().contains(&task)
+            {
                 let may_announce_blob = true;
-                self.pulls
-                    .register_stored_pieces(home, task, may_announce_blob)
-                    .await;
+                let report = self
+                    .pulls
+                    .register_stored_pieces(home, task, may_announce_blob);
+                if !report.await {
+                    unreported.insert(task);
+                }
                 tokio::time::sleep(REPORT_INTERVAL).await;
             }
         }
+        unreported
     }
 
     /// Shares the local container runtime's blobs with peers and reports them to their homes.
