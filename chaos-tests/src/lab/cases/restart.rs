@@ -10,7 +10,7 @@ use serde_json::json;
 use crate::lab::agent::LabAgent;
 use crate::lab::cluster::LabCluster;
 use crate::lab::image::{LabBlob, LabImage};
-use crate::lab::origin::OriginServer;
+use crate::lab::origin::{Coverage, OriginServer, Response};
 use crate::lab::world::World;
 use chaos_support::command::wait_for;
 
@@ -35,8 +35,9 @@ const PROGRESS_DEADLINE: Duration = Duration::from_secs(30);
 /// Time limit for the final, undisturbed pull.
 const PULL_DEADLINE: Duration = Duration::from_secs(90);
 
-/// Sends `kill -9` at twenty random offsets. Each kill costs at most the current piece of each open
-/// layer.
+/// Sends `kill -9` at twenty random offsets. A kill costs at most the current piece of each open
+/// response. The agent may have several responses of one layer open, but on average a kill costs at
+/// most one piece of each layer.
 pub(super) async fn restart(world: &mut World) -> Result<String> {
     let image = LabImage::build(&world.directory("image")?, "restart", &LAYERS_BYTES)?;
     let mut layers: Vec<LabBlob> = image.blobs.clone();
@@ -52,25 +53,11 @@ pub(super) async fn restart(world: &mut World) -> Result<String> {
 
     let seed = rand::random();
     let total_bytes: u64 = layers.iter().map(|blob| blob.bytes).sum();
-    let mut worst = 0;
     for offset in offsets(seed, total_bytes) {
-        let before = origin.covered(&layers).await?;
-        // Bytes resent in this round were lost at the previous kill, when these layers were open.
-        let open = layers
-            .iter()
-            .filter(|blob| !agent.has_published(&blob.digest))
-            .count() as u64;
         interrupt(agent, &origin, &layers, &files, offset)
             .await
             .with_context(|| format!("seed {seed}"))?;
         agent.resume().await?;
-        let again = origin.covered(&layers).await?.again_bytes() - before.again_bytes();
-        worst = worst.max(again);
-        ensure!(
-            again <= open * (PIECE_BYTES + SOCKET_BYTES),
-            "{again} bytes were fetched again with {open} layers open, killed at {offset}, seed \
-             {seed}"
-        );
     }
     try_join_all(layers.iter().map(|blob| async {
         agent
@@ -81,6 +68,14 @@ pub(super) async fn restart(world: &mut World) -> Result<String> {
         blob.verify(&files.join(&blob.digest))
     }))
     .await?;
+
+    let sent = origin.sent().await?;
+    let losses = sent.values().flat_map(|responses| lost_bytes(responses));
+    let worst = losses.max().unwrap_or(0);
+    ensure!(
+        worst <= PIECE_BYTES + SOCKET_BYTES,
+        "{worst} bytes of one response were fetched again, seed {seed}"
+    );
     let again = origin.covered(&layers).await?.again_bytes();
     let most = KILLS * layers.len() as u64 * (PIECE_BYTES + SOCKET_BYTES);
     ensure!(
@@ -89,9 +84,15 @@ pub(super) async fn restart(world: &mut World) -> Result<String> {
     );
     let per_kill = again as f64 / KILLS as f64 / f64::from(1 << 20);
     Ok(format!(
-        "{KILLS} kills, fetched again {per_kill:.2} MiB a kill, at most {:.2} MiB",
+        "{KILLS} kills, fetched again {per_kill:.2} MiB a kill, at most {:.2} MiB a response",
         worst as f64 / f64::from(1 << 20)
     ))
+}
+
+/// Returns, for each response of one blob, how many of its bytes a later response has repeated.
+fn lost_bytes(responses: &[Response]) -> impl Iterator<Item = u64> {
+    let repeated_from = |index: usize| Coverage::of(&responses[index..]).again_bytes();
+    (0..responses.len()).map(move |index| repeated_from(index) - repeated_from(index + 1))
 }
 
 /// Pulls all layers at once until the origin has sent `offset` distinct bytes, then kills the
