@@ -59,6 +59,7 @@ mod confirm;
 mod cookies;
 mod documents;
 mod endpoint;
+mod fetch;
 mod file;
 mod forward;
 mod framing;
@@ -86,6 +87,7 @@ mod runtime_requests;
 mod s3;
 mod seal;
 mod signed;
+mod span;
 #[cfg(test)]
 mod tests;
 

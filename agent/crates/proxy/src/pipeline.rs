@@ -3,9 +3,6 @@
 //! `adapters` chooses the adapter for a request's kind of upstream. `answer` runs the two middle
 //! steps, and falls back to a stale response in an outage.
 
-mod adapters;
-mod answer;
-
 use std::net::SocketAddr;
 use std::sync::Arc;
 
@@ -20,12 +17,12 @@ use futures_util::future::{BoxFuture, join_all};
 use http::request::Parts;
 use http::{HeaderMap, Method, Response, StatusCode};
 
-use self::adapters::Adapters;
-use self::answer::OutcomeResolver;
 use crate::adapter::Services;
 use crate::authorize::Authorizer;
 use crate::body::{self, ResponseBody};
 use crate::client_request::{ClientRequest, FileHints};
+use crate::fetch::adapters::Adapters;
+use crate::fetch::answer::OutcomeResolver;
 use crate::forward::Forwarder;
 use crate::held_config::{HeldConfigs, RequestHandler};
 use crate::hub::saved::HubDocuments;

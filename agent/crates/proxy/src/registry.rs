@@ -381,7 +381,7 @@ async fn serve_and_record_manifest(request: &RegistryRequest<'_>) -> Outcome {
     let served = lookup::serve_manifest(request).await?;
     // A pull-through cache from which the agent has withheld the client's credentials
     // (`client_credentials_were_removed`) may respond with a sign-in page. The error below makes
-    // `pipeline::answer` ask the registry in place of that cache.
+    // `fetch::answer` ask the registry in place of that cache.
     let response = &served.reply.response;
     let status = response.status();
     let headers = response.headers();

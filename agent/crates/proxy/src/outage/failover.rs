@@ -1,7 +1,7 @@
 //! The state machine that decides, for one request, when to retry and when to serve a stale
 //! response.
 //!
-//! It does no IO and reads no clock. `pipeline::answer::driver` carries out its [`Action`]s and
+//! It does no IO and reads no clock. `fetch::answer::driver` carries out its [`Action`]s and
 //! reports the results as [`Event`]s. An *authoritative response* is a response of the upstream
 //! itself, including a refusal. It is not an event: the driver returns it at once, in any phase,
 //! and drops the machine. A request to a healthy upstream therefore never leaves the first phase.

@@ -113,7 +113,7 @@ const PRIVATE: Case = Case {
 #[derive(Debug, PartialEq)]
 enum End {
     Authoritative(RouteId),
-    /// The cluster is asked to serve for this cause. `pipeline::answer::stale` decides the terms.
+    /// The cluster is asked to serve for this cause. `fetch::answer::stale` decides the terms.
     ServedStale(Cause),
     LastFailure,
     Abandoned,

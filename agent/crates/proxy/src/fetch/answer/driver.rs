@@ -22,10 +22,10 @@ use futures_util::{FutureExt as _, StreamExt as _};
 use super::attempt::{self, Attempt, PendingAttempt};
 use super::stale::{CandidateRequest, StaleResponder};
 use crate::client_request::{ClientRequest, Symptom};
+use crate::fetch::adapters::Adapters;
 use crate::outage::failover::{Action, Candidate, Event, Failover, FinalError, StaleKind};
 use crate::outage::route::{AttemptFailure, RouteConfig, RouteId};
 use crate::outcome::{Failure, Outcome};
-use crate::pipeline::adapters::Adapters;
 
 /// The end of a failover.
 pub(super) enum FailoverResult {

@@ -25,7 +25,7 @@ pub(crate) struct Adapters {
 }
 
 impl Adapters {
-    pub(super) fn new(
+    pub(crate) fn new(
         services: Arc<Services>,
         registry_state: RegistryState,
         built_in_limits: &BuiltInLimits,
@@ -40,7 +40,7 @@ impl Adapters {
     }
 
     /// Returns the hub's adapter, if the request is for the hub.
-    pub(super) fn for_hub<'a>(
+    pub(crate) fn for_hub<'a>(
         &'a self,
         client_request: &'a ClientRequest,
     ) -> Option<HubRequest<'a>> {
@@ -56,7 +56,7 @@ impl Adapters {
     }
 
     /// Returns the adapter for a request.
-    pub(super) fn for_request<'a>(
+    pub(crate) fn for_request<'a>(
         &'a self,
         client_request: &'a ClientRequest,
     ) -> Box<dyn Adapter + 'a> {

@@ -10,9 +10,9 @@ use http_body_util::BodyExt as _;
 
 use crate::adapter::Description;
 use crate::client_request::ClientRequest;
+use crate::fetch::adapters::Adapters;
 use crate::outage::gateway;
 use crate::outcome::{Failure, ServedFrom};
-use crate::pipeline::adapters::Adapters;
 
 /// An attempt that is under way. It borrows nothing, so it can go on after its client has got a
 /// response.

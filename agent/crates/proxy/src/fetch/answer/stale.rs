@@ -12,10 +12,10 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::authorize::StaleTerms;
 use crate::client_request::{ClientRequest, Symptom};
+use crate::fetch::adapters::Adapters;
 use crate::outage::failover::{Candidate, StaleKind};
 use crate::outage::{Cause, StaleResponse};
 use crate::outcome::Outcome;
-use crate::pipeline::adapters::Adapters;
 use crate::respond;
 
 /// The delay between two tries to serve a stale response while a member is in a hot restart.

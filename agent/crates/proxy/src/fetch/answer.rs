@@ -49,7 +49,7 @@ const LOGGED_NAMES_MAX: NonZeroUsize = NonZeroUsize::new(1024).unwrap();
 
 /// An outcome, and the request of the last attempt. That request may differ from the client's own,
 /// for example by going to a pull-through cache.
-pub(super) type RequestAndOutcome = (Arc<ClientRequest>, Outcome);
+pub(crate) type RequestAndOutcome = (Arc<ClientRequest>, Outcome);
 
 /// Takes requests through the steps "describe" and "open".
 pub(crate) struct OutcomeResolver {
@@ -63,7 +63,7 @@ pub(crate) struct OutcomeResolver {
 }
 
 impl OutcomeResolver {
-    pub(super) fn new(adapters: Adapters) -> Self {
+    pub(crate) fn new(adapters: Adapters) -> Self {
         Self {
             adapters: Arc::new(adapters),
             member_queries: OnceLock::new(),
@@ -75,7 +75,7 @@ impl OutcomeResolver {
     /// Answers `direct_request`, which goes to the server that the client has asked for.
     /// `via_cache` is the same request, addressed to a pull-through cache. If that cache refuses or
     /// fails, the client gets the outcome of `direct_request`.
-    pub(super) async fn answer(
+    pub(crate) async fn answer(
         &self,
         direct_request: &Arc<ClientRequest>,
         via_cache: Option<Arc<ClientRequest>>,

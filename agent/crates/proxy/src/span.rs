@@ -15,7 +15,7 @@ static NEXT_ID: AtomicU64 = AtomicU64::new(1);
 
 /// Creates the span of a new request. The module `open` fills in the field `task`, if the request
 /// reads a task.
-pub(super) fn for_request(method: &Method) -> Span {
+pub(crate) fn for_request(method: &Method) -> Span {
     let id = NEXT_ID.fetch_add(1, Ordering::Relaxed);
     // A span is shown only if its level is enabled. This one has the level `error`, so that
     // warnings still show it with the setting `log: warn`.
@@ -35,9 +35,9 @@ fn loggable(method: &Method) -> &str {
 
 /// A response body that is polled inside its request's span. A body streams after the handler has
 /// returned, so the handler's span does not cover it.
-pub(super) struct InstrumentedBody<B> {
-    pub(super) body: B,
-    pub(super) span: Span,
+pub(crate) struct InstrumentedBody<B> {
+    pub(crate) body: B,
+    pub(crate) span: Span,
 }
 
 impl<B: Body + Unpin> Body for InstrumentedBody<B> {
