@@ -11,6 +11,8 @@ use darter_swarm::tags::ManifestInfo;
 use darter_tracker::Digest;
 use serde::{Deserialize, Serialize};
 
+use crate::check::Check;
+
 /// The largest difference between two clocks that is left uncorrected. Smaller ones cannot be told
 /// from a message's travel time.
 pub(crate) const CLOCK_TOLERANCE: Duration = Duration::from_secs(1);
@@ -37,9 +39,6 @@ const POSSESSION_PREFIX: &str = "(possession) ";
 const HUB_LISTING_PREFIX: &str = "tree ";
 /// The start of the text in [`Subject::Document`] for a hub's description of a revision.
 const HUB_DESCRIPTION_PREFIX: &str = "revision ";
-
-/// The start of the text in [`Subject::manifest_get`], before the manifest's digest.
-pub(crate) const MANIFEST_GET_PREFIX: &str = "GET ";
 
 /// A repository, or a server as a whole.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -179,10 +178,8 @@ pub enum Subject {
     /// as the list of the upstreams that are down, which it leaves for its successor. See also
     /// [`Self::possession`].
     Document(String),
-    /// The text decides the meaning. With a URL, the fact says whether an agent has reached that
-    /// token service. With a path, the fact is the *baseline* for probes: the response that a probe
-    /// of that path gets while the server is up. For other texts, see [`Self::manifest_get`].
-    RealmOrBaselineOrManifestGet(String),
+    /// The outcome of a request.
+    Check(Check),
 }
 
 impl Subject {
@@ -239,16 +236,15 @@ impl Subject {
             if text.starts_with(HUB_LISTING_PREFIX) || text.starts_with(HUB_DESCRIPTION_PREFIX))
     }
 
-    /// Returns the subject of the registry's response to a GET of a manifest. A registry's
-    /// vulnerability scanner may refuse the GET while a HEAD still confirms [`Self::Manifest`].
+    /// Returns the subject of the registry's response to a GET of a manifest.
     #[must_use]
     pub fn manifest_get(manifest: Digest) -> Self {
-        Self::RealmOrBaselineOrManifestGet(format!("{MANIFEST_GET_PREFIX}{manifest}"))
+        Self::Check(Check::ManifestGet(manifest))
     }
 
     /// Returns whether this subject comes from [`Self::manifest_get`].
     pub(crate) fn is_manifest_get(&self) -> bool {
-        matches!(self, Self::RealmOrBaselineOrManifestGet(text) if text.starts_with(MANIFEST_GET_PREFIX))
+        matches!(self, Self::Check(Check::ManifestGet(_)))
     }
 
     /// Returns the subject of the same tag for the other kind of client, if this is a tag:

@@ -3,7 +3,8 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::fact::{Fact, Grantee, MANIFEST_GET_PREFIX, Subject};
+use crate::check::Check;
+use crate::fact::{Fact, Grantee, Subject};
 
 /// The filter's size for each *word*, which is a string that the filter contains. With one bit set
 /// in every 32, the rate of false positives is about 1 in 32.
@@ -91,12 +92,8 @@ impl FactFilter {
             Subject::Manifest(digest) => self.may_contain(&digest.to_string()),
             // This fact says how image names spell the repository, so it concerns all its images.
             Subject::CanonicalRepositoryName => true,
-            // Facts about a realm or a probe's baseline do not matter. A fact about a GET of a
-            // manifest does, because it says whether the registry has blocked that manifest. Its
-            // text is `MANIFEST_GET_PREFIX` followed by the manifest's digest.
-            Subject::RealmOrBaselineOrManifestGet(text) => text
-                .strip_prefix(MANIFEST_GET_PREFIX)
-                .is_some_and(|digest| self.may_contain(digest)),
+            // This fact says whether the registry has blocked the manifest.
+            Subject::Check(Check::ManifestGet(digest)) => self.may_contain(&digest.to_string()),
             // Of all other facts, only proofs of possession matter. The filter has no digests of
             // layers to select them by, so they all pass.
             _ => subject.possessed_blob().is_some(),

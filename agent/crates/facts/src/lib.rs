@@ -7,7 +7,7 @@
 //!
 //! Reading order:
 //!
-//! 1. [`fact`] has the types.
+//! 1. [`fact`] and [`check`] have the types.
 //! 2. [`access`] decides who may be served what, [`tag`] resolves a tag, and [`possession`] says
 //!    which tasks may have the bytes of an untrusted registry's blob, since each repository there
 //!    has its own task for a blob. These do no IO.
@@ -20,6 +20,7 @@
 //! `proxy::outage` decides when an upstream counts as down.
 
 pub mod access;
+pub mod check;
 pub mod fact;
 pub mod filter;
 pub mod members;

@@ -422,8 +422,8 @@ pub(super) fn text_bytes(scope: &Scope, subject: &Subject, fact: &Fact) -> usize
         | Subject::TagForNoIndexClients(text)
         | Subject::Revision(text)
         | Subject::File(text)
-        | Subject::Document(text)
-        | Subject::RealmOrBaselineOrManifestGet(text) => text.len(),
+        | Subject::Document(text) => text.len(),
+        Subject::Check(check) => check.to_string().len(),
         _ => 0,
     };
     let value_bytes = match &fact.last_value {

@@ -19,6 +19,7 @@ use darter_common::readable::error_chain;
 use darter_common::registry::{RegistryPath, Resource};
 use darter_common::server::Server;
 use darter_facts::FactStore;
+use darter_facts::check::Check;
 use darter_facts::fact::{FactValue, Scope, Subject};
 use darter_facts::peer_probe::ProbeRequest;
 use darter_swarm::retry::ErrorClass;
@@ -126,13 +127,12 @@ impl ProbeTarget {
         }
     }
 
-    /// Returns where the baseline is stored among the facts. Other kinds of fact use the same
-    /// variant of `Subject`. For a baseline, the string in that variant is the probe's URL path.
+    /// Returns where the baseline is stored among the facts.
     fn baseline_key(&self) -> (Scope, Subject) {
         let scope = Scope::for_server(&self.server);
         (
             scope,
-            Subject::RealmOrBaselineOrManifestGet(self.url.path().to_owned()),
+            Subject::Check(Check::Baseline(self.url.path().to_owned())),
         )
     }
 }

@@ -18,6 +18,7 @@ use darter_common::headers::STALE_RESPONSE_HEADER;
 use darter_common::registry::Resource;
 use darter_common::server::Server;
 use darter_config::WhenRegistryDown;
+use darter_facts::check::Check;
 use darter_facts::fact::{FactValue, Grantee, SignInScheme, Subject};
 use darter_images::Images;
 use darter_swarm::retry::ErrorClass;
@@ -199,8 +200,7 @@ async fn probe_realm(request: &RegistryRequest<'_>, realm: Server, url: Uri) -> 
             let through_agent = true;
             challenges.record_whether_to_use_agent_realm(key, through_agent, REACHABLE_TTL);
             let server_scope = request.repository.fact_scope().server_scope();
-            // With a realm as its text, this subject says that an agent has reached the realm.
-            let subject = Subject::RealmOrBaselineOrManifestGet(realm.to_string());
+            let subject = Subject::Check(Check::Realm(realm.to_string()));
             let facts = &request.outage_grants().facts;
             facts.record(&server_scope, subject, FactValue::Yes, WallTime::now());
             // If the registry's challenges name this token service, the response can be the
@@ -248,11 +248,8 @@ fn may_be_from_proxy<B>(realm: &Server, response: &Response<B>) -> bool {
 async fn has_any_agent_reached(request: &RegistryRequest<'_>, realm: &Server) -> bool {
     let outage_grants = request.outage_grants();
     let registry = request.repository.registry_root();
-    // With a realm as its text, this subject says that an agent has reached the realm.
-    let reached = outage_grants.fetch_fact_from_members(
-        &registry,
-        Subject::RealmOrBaselineOrManifestGet(realm.to_string()),
-    );
+    let reached = outage_grants
+        .fetch_fact_from_members(&registry, Subject::Check(Check::Realm(realm.to_string())));
     reached.await.confirmed_at.age() < KNOWN_REALM_TTL
 }
 
