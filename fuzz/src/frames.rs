@@ -4,14 +4,17 @@ use std::fmt::Debug;
 use std::time::{Duration, Instant};
 
 use crate::parsers::{frame, framed};
+use crate::questions;
+use darter_exchange::command::{FetchOutcome, FetchTask};
+use darter_exchange::questions::Question as _;
 use darter_swarm::node::{
     Node, NodeMessage, NodeOutput, NodeView, PullStart, RequestNumber, SessionAnswer, StoredBlob,
 };
 use darter_swarm::tags::{AcceptHash, TagId, TagUpdate};
 use darter_swarm::tuning::Tuning;
 use darter_swarm::wire::{
-    Call, Command, CommandReply, HomeUpdate, Offer, OpeningFrame, PieceReply, Reply, SessionFrame,
-    TurnFrame, TurnReply,
+    AnswerFrame, Call, HomeUpdate, Offer, OpeningFrame, PieceReply, Reply, SessionFrame, TurnFrame,
+    TurnReply,
 };
 use darter_tracker::{
     Bitmap, ClientErrorRequest, Digest, ErrorKind, Geometry, Lease, LeaseId, LeaseState, NodeId,
@@ -113,19 +116,11 @@ impl Listener {
                 Some(OpeningFrame::RequestTurn {
                     stored_piece_count, ..
                 }) => Some(NodeMessage::RequestTurn(stored_piece_count)),
-                Some(
-                    OpeningFrame::Command(_)
-                    | OpeningFrame::RequestMemberName
-                    | OpeningFrame::Images,
-                )
-                | Some(
-                    OpeningFrame::WrongBytesNotice(_)
-                    | OpeningFrame::Batch { .. }
-                    | OpeningFrame::Search { .. }
-                    | OpeningFrame::RequestNodeReport,
-                )
-                | Some(OpeningFrame::Note(..) | OpeningFrame::Hold(_) | OpeningFrame::Why(_))
-                | None => None,
+                Some(OpeningFrame::Question(question)) => {
+                    questions::check(&question.body);
+                    None
+                }
+                Some(OpeningFrame::Batch { .. } | OpeningFrame::Search { .. }) | None => None,
             },
             1 => read(body).map(|reply| NodeMessage::Reply(asked, Box::new(reply))),
             2 => match read(body) {
@@ -153,7 +148,7 @@ impl Listener {
                 None
             }
             6 => {
-                read::<CommandReply>(body);
+                questions::check(body);
                 None
             }
             _ => {
@@ -355,10 +350,7 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
                 midstates: true,
             },
         ),
-        said(
-            0,
-            &OpeningFrame::Command(Command::Fetch { task, length: 5 }),
-        ),
+        said(0, &FetchTask { task, length: 5 }.to_frame().unwrap()),
         said(2, &SessionFrame::Offer(offer)),
         said(2, &SessionFrame::Have(vec![run])),
         said(3, &turn),
@@ -379,7 +371,7 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
                 stored_piece_count: 4,
             },
         ),
-        said(6, &CommandReply::Working),
+        said(6, &AnswerFrame::Answer(FetchOutcome::Done)),
         said(0x1f, &()),
     ]);
     let conversation = seeds.concat();

@@ -23,6 +23,7 @@ mod manifest;
 pub mod mutate;
 mod names;
 mod parsers;
+mod questions;
 mod ranges;
 mod requests;
 

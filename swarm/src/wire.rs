@@ -2,10 +2,10 @@
 //! determines the rest.
 //!
 //! A request for content can name only a digest and pieces, a tag's hash, or an image. It never
-//! carries a URL, path or address (the security rules S2 and S11 in docs/dev/requirements.md). A
-//! request to probe an upstream, which follows [`OpeningFrame::Images`], does carry a URL. The
-//! *requester* opens a stream, and the *responder* serves it. *Sender* and *receiver* refer to the
-//! one message that is being described.
+//! carries a URL, path or address (the security rules S2 and S11 in docs/dev/requirements.md). The
+//! question that has a member probe an upstream does carry a URL. The *requester* opens a stream,
+//! and the *responder* serves it. *Sender* and *receiver* refer to the one message that is being
+//! described.
 //!
 //! Messages are encoded with postcard. docs/dev/wire.md describes the framing, and how messages may
 //! change.
@@ -13,7 +13,7 @@
 use std::time::Duration;
 
 use darter_tracker::{
-    Bitmap, ClientErrorRequest, Geometry, NodeId, PieceDigest, PieceIndex, PieceProof, PieceRange,
+    Bitmap, ClientErrorRequest, Geometry, NodeId, PieceIndex, PieceProof, PieceRange,
     PullPieceRequest, PullPieceResponse, RegisterRequest, RegisterResponse, ReportPieceRequest,
     ReportPieceResponse, ServiceDownRequest, TaskId, TrackerError,
 };
@@ -42,17 +42,6 @@ pub enum OpeningFrame {
         /// first.
         stored_piece_count: u32,
     },
-    /// An operator's command. The response is a [`CommandReply`], possibly after some `Working`
-    /// frames.
-    Command(Command),
-    /// Requests the responder's human-readable name and zone. The response is a [`MemberName`].
-    RequestMemberName,
-    /// The next frame is a request about images by name, which the agent's `images` crate defines.
-    Images,
-    /// A message about wrong bytes. The response is one `bool`: whether the responder has recorded
-    /// the notice (`WrongBytesServed`), finds that the client must not resume its download
-    /// (`IsResumeRefused`), or has discarded a copy (`WrongPieces`).
-    WrongBytesNotice(DamageNotice),
     /// Requests consecutive pieces, on a turn that the responder has given. The response is a
     /// [`PieceReply`] for each piece, possibly after some `Queued` frames. The bytes follow each
     /// `PieceReply::Piece`. After any piece, the responder may end the response or refuse the rest.
@@ -74,109 +63,29 @@ pub enum OpeningFrame {
         /// Further members for the responder to ask.
         members: Vec<NodeId>,
     },
-    /// Requests the responder's health and traffic. The response is a [`NodeReport`].
-    RequestNodeReport,
-    /// Reads a *note*, a short text that one member stores for others, such as when an upstream
-    /// last served a file. The first field is the note's name. It is a `TaskId` so that the note
-    /// has a home, which is the responder. If the second field has a text, that text first replaces
-    /// the note. The response is a [`Note`].
-    Note(TaskId, Option<Vec<u8>>),
-    /// Asks for the responder's progress with these entries of the `hold` list. The response is a
-    /// [`HoldReport`].
-    Hold(Vec<HoldQuery>),
-    /// Asks what the responder has recorded about the image, file or model with this name, for
-    /// `darter why`. The response is a `String` of JSON, so that a later release can add fields.
-    Why(String),
+    /// Any request outside the data path. The response is [`AnswerFrame`]s.
+    Question(EncodedQuestion),
 }
 
-/// A note's text and its age. An empty text means that there is no note.
-pub type Note = (Vec<u8>, std::time::Duration);
-
-/// An entry of the requester's `hold` list.
+/// A question, whose type belongs to the crate that owns its subject.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct HoldQuery {
-    /// A hash of the entry as it is configured: its name, its setting `source` and its options. An
-    /// id of all zeros matches no entry, so such a query only asks whether `node_selector` selects
-    /// the responder.
-    pub entry_id: [u8; 32],
-    /// The entry's selector, which says which nodes must have the entry.
-    pub node_selector: String,
-    /// If set, the entry counts as ready only after a check of its upstream for a newer revision.
-    /// That check must have begun at most this long ago.
-    pub upstream_check_age_max: Option<std::time::Duration>,
-}
-
-/// The response to [`OpeningFrame::Hold`].
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct HoldReport {
-    /// The member's `node.name`.
+pub struct EncodedQuestion {
+    /// Selects the types of the body and of the answer. A responder that does not know the name
+    /// ends the stream.
     pub name: String,
-    /// The state for each query.
-    pub states: Vec<HoldState>,
+    /// The question in postcard.
+    pub body: Vec<u8>,
 }
 
-/// One member's progress with one entry of the `hold` list.
+/// A frame of the response to [`OpeningFrame::Question`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum HoldState {
-    /// The entry's node selector does not match the member.
-    Unselected,
-    /// The member's configuration lacks the entry, or has a different entry under the same name.
-    EntryNotConfigured,
-    /// The member is downloading the entry, is about to, or has yet to finish the check that
-    /// `upstream_check_age_max` demands.
-    Working {
-        /// The bytes that have arrived.
-        done: u64,
-        /// The total bytes of the entry, as far as they are known.
-        bytes: u64,
-    },
-    /// The member has all of the entry.
-    Ready {
-        /// The revision that the member has: the first hex digits of a model's commit, or of an
-        /// image's digest. It is `None` for a single file, and also if the upstream reports
-        /// neither.
-        commit: Option<String>,
-        /// A remark for the operator: why the last check of the entry's upstream has failed, that
-        /// the check got a stale response, or else how the entry could take less disk space.
-        problem: Option<String>,
-    },
-    /// The entry is not ready for this reason, such as a failed download or a rate limit. The
-    /// member may still have an earlier revision.
-    Failed(String),
-}
-
-/// A member's health and traffic. The traffic includes that of its node's earlier agents, which
-/// have saved their counts in the cache directory.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct NodeReport {
-    /// The member's `node.name`.
-    pub name: String,
-    /// The agent's version.
-    pub version: String,
-    /// The bytes received from peers, except those that this member has downloaded only to serve
-    /// other nodes, and not for its own clients.
-    #[serde(rename = "from_members")]
-    pub bytes_from_peers: u64,
-    /// The bytes that this member's pulls have fetched from upstreams.
-    #[serde(rename = "from_registries")]
-    pub bytes_from_upstreams: u64,
-    /// The bytes that bypassed the swarm.
-    #[serde(rename = "past_swarm")]
-    pub bypassed_bytes: u64,
-    /// The bytes received from peers in other zones. `None` stands for a node without a report.
-    pub cross_zone_bytes: Option<u64>,
-    /// The health checks that fail.
-    pub problems: Vec<FailedCheck>,
-}
-
-/// A health check that fails.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct FailedCheck {
-    /// The check's name.
-    pub name: String,
-    /// The cause and the remedy.
-    #[serde(rename = "says")]
-    pub message: String,
+pub enum AnswerFrame<A> {
+    /// A keepalive, sent after each second without another frame.
+    Working,
+    /// The answer, or one of a series.
+    Answer(A),
+    /// The series is complete.
+    End,
 }
 
 /// A frame of the response to [`OpeningFrame::Search`].
@@ -200,82 +109,6 @@ pub struct Holder {
     pub geometry: Geometry,
     /// Its pieces.
     pub have: Bitmap,
-}
-
-/// A message about wrong bytes that a member may have passed on to clients or peers.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum DamageNotice {
-    /// To the homes of a task: clients may have received wrong bytes of it.
-    #[serde(rename = "Served")]
-    WrongBytesServed {
-        /// The task.
-        task: TaskId,
-        /// How far those clients may have read. None of them has received a byte at or after this
-        /// offset.
-        reach: u64,
-    },
-    /// To the homes of a task: must a client's request for the rest of it be refused, because the
-    /// client may have received wrong bytes before?
-    #[serde(rename = "Resumes")]
-    IsResumeRefused {
-        /// The task.
-        task: TaskId,
-        /// The start of an open-ended range, or `None` for a closed range that ends at the file's
-        /// last byte. Such a range may also be the last request of a new download that goes range
-        /// by range. So it is refused only for 30 s after the wrong bytes were recorded, whatever
-        /// its start.
-        offset: Option<u64>,
-    },
-    /// To all members: these pieces differ from the upstream's bytes. A member that has one of them
-    /// discards its copy of the task, unless that copy has matched a digest.
-    WrongPieces {
-        /// The task.
-        task: TaskId,
-        /// The pieces, with the digests of their wrong bytes.
-        pieces: Vec<(PieceIndex, PieceDigest)>,
-    },
-}
-
-/// A member's human-readable name and zone.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct MemberName {
-    /// The member's `node.name`.
-    pub name: String,
-    /// Its zone, or empty if it has none.
-    pub zone: String,
-}
-
-/// An operator's command to a member.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Command {
-    /// Fetch a task from other members, never from the registry, and cache it as if a client had
-    /// requested it.
-    Fetch {
-        /// The task.
-        task: TaskId,
-        /// Its length in bytes.
-        length: u64,
-    },
-    /// Remove a task from the cache.
-    Remove {
-        /// The task.
-        task: TaskId,
-    },
-}
-
-/// The response to a [`Command`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum CommandReply {
-    /// The command is in progress. Sent once a second.
-    Working,
-    /// The command succeeded.
-    Done,
-    /// `Remove`: the task is being pulled or read, so it was not removed.
-    InUse,
-    /// `Remove`: the member has nothing of the task.
-    NotCached,
-    /// `Fetch`: no other member served the task.
-    Failed,
 }
 
 /// A tracker call to the home of a task.

@@ -20,10 +20,11 @@ use darter_exchange::gossip::{Gossip, GossipSettings, Roster};
 use darter_exchange::member_names::MemberNames;
 use darter_exchange::node::NodeHandle;
 use darter_exchange::pull::{PullContext, Pulls, RuntimeBlobSharer, repair};
+use darter_exchange::questions::{Answerers, MemberClient};
 use darter_exchange::reports::MemberQueries;
 use darter_exchange::traces::{self, TraceExporter, Traces};
+use darter_exchange::upload::PeerStreamServer;
 use darter_exchange::upload::requests::PeerRequests;
-use darter_exchange::upload::{AnswerWhy, PeerStreamServer, ReportHold, Responders, ServeImages};
 use darter_images::Images;
 use darter_kubelet::CredentialProviders;
 use darter_proxy::{ListenerKind, Proxy, settings as proxy_settings};
@@ -427,8 +428,7 @@ impl Backend {
         } = &self.tasks;
         // The commander sends this node's commands, such as a preheat, to other members.
         let commander = self.peers.as_ref().map(|(gossip, transport)| Commander {
-            transport: transport.clone(),
-            roster: gossip.roster(),
+            members: MemberClient::new(Some((transport.clone(), gossip.roster()))),
             store: self.store.clone(),
             built_in_limits: config.built_in_limits,
         });
@@ -504,27 +504,12 @@ impl Backend {
             peer_tasks,
             ..
         } = &self.tasks;
-        let images = self.images.clone();
-        let images: ServeImages = Box::new(move |peer, stream| images.clone().serve(peer, stream));
-        let hold_status = admin.hold.clone();
-        let hold: ReportHold = Box::new(move |queries| {
-            let hold_status = hold_status.clone();
-            Box::pin(async move { hold_status.report(&queries).await })
-        });
-        // This answers other members' queries for `darter why`.
-        let admin_for_why = admin.clone();
-        let why: AnswerWhy = Box::new(move |queried_name| {
-            let admin = admin_for_why.clone();
-            Box::pin(async move { admin.answer_why_query(&queried_name).await })
-        });
-        let responders = Responders {
-            images,
-            report: Box::new(move || admin.report()),
-            hold,
-            why,
-        };
+        let mut answerers = Answerers::default();
+        self.images.register_answerers(&mut answerers);
+        admin.hold.register_answerers(&mut answerers);
+        admin.register_answerers(&mut answerers);
         let stream_server =
-            PeerStreamServer::new(self.pulls.clone(), requests, member_names, responders);
+            PeerStreamServer::new(self.pulls.clone(), requests, member_names, answerers);
         peer_tasks.spawn(stream_server.run(transport.clone(), stop_peers.clone(), UPLOAD_DRAIN));
     }
 

@@ -5,15 +5,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use darter_common::clock::WallTime;
-use darter_facts::fact::{Fact, FactValue, Scope, Subject};
-use darter_swarm::wire::OpeningFrame;
+use darter_exchange::questions::Question as _;
+use darter_facts::fact::{Fact, FactRequest, FactValue, Scope, Subject};
+use darter_swarm::wire::{AnswerFrame, EncodedQuestion, OpeningFrame};
 use darter_transport::Peer;
 
 use crate::member::TestMember;
 use crate::stage::{KIB, Stage, StagePlan};
 
-/// The numbers of `ImageRequest::Facts` and `FactPurpose::Store` on the wire.
-const STORE: (u8, u8) = (5, 0);
+/// The number of `FactPurpose::Store` on the wire.
+const STORE: u8 = 0;
 
 type TimedFacts = (WallTime, Vec<(Subject, Fact)>);
 
@@ -26,16 +27,23 @@ async fn store(member: &TestMember, agent: Peer, tag: &str, sent_at: WallTime) -
     };
     let facts: TimedFacts = (sent_at, vec![(Subject::Tag(tag.to_owned()), fact)]);
     let mut stream = member.transport.open(agent).await.unwrap();
-    stream.send(&OpeningFrame::Images).await.unwrap();
     let request = (
         STORE,
         Scope::for_server("https://registry:443"),
         facts,
         1_usize,
     );
-    stream.send_last(&request).await.unwrap();
-    let (_, mut known): TimedFacts = stream.receive().await.unwrap().unwrap();
-    known.pop().map(|(_, fact)| fact)
+    let question = OpeningFrame::Question(EncodedQuestion {
+        name: FactRequest::NAME.to_owned(),
+        body: postcard::to_vec(&request).unwrap(),
+    });
+    stream.send_last(&question).await.unwrap();
+    loop {
+        let frame: AnswerFrame<TimedFacts> = stream.receive().await.unwrap().unwrap();
+        if let AnswerFrame::Answer((_, mut known)) = frame {
+            return known.pop().map(|(_, fact)| fact);
+        }
+    }
 }
 
 #[tokio::test(start_paused = true)]
@@ -52,11 +60,14 @@ async fn a_late_fact_keeps_its_age_whatever_the_senders_clock() {
         let [delay, behind, ahead] = seconds.map(Duration::from_secs);
         let clock = move || WallTime::now().minus(behind).plus(ahead);
         let _serving = member.serve(move |_, mut incoming| async move {
-            if let Some(OpeningFrame::Images) = incoming.stream.receive().await? {
-                let _: Option<((u8, u8), Scope, TimedFacts, usize)> =
-                    incoming.stream.receive().await?;
+            if let Some(OpeningFrame::Question(question)) = incoming.stream.receive().await?
+                && question.name == FactRequest::NAME
+            {
                 let none: TimedFacts = (clock(), Vec::new());
-                incoming.stream.send_last(&none).await?;
+                incoming
+                    .stream
+                    .send_last(&AnswerFrame::Answer(none))
+                    .await?;
             }
             Ok(())
         });

@@ -462,20 +462,7 @@ impl Liar {
             mut stream,
         } = incoming;
         match stream.receive::<OpeningFrame>().await? {
-            None
-            | Some(
-                OpeningFrame::Search { .. }
-                | OpeningFrame::RequestNodeReport
-                | OpeningFrame::Note(..)
-                | OpeningFrame::Hold(_),
-            ) => {}
-            Some(
-                OpeningFrame::Command(_)
-                | OpeningFrame::RequestMemberName
-                | OpeningFrame::Images
-                | OpeningFrame::WrongBytesNotice(_),
-            ) => {}
-            Some(OpeningFrame::Why(_)) => {}
+            None | Some(OpeningFrame::Search { .. } | OpeningFrame::Question(_)) => {}
             Some(OpeningFrame::Call(call)) => {
                 stream
                     .send(&self.member.node.peer_requests.call(peer, call).await)

@@ -4,7 +4,9 @@ use std::sync::Arc;
 
 use darter_demo::image::DemoBlob;
 use darter_demo::registry::RegistryOptions;
-use darter_swarm::wire::{CommandReply, OpeningFrame};
+use darter_exchange::command::{FetchOutcome, FetchTask};
+use darter_exchange::questions::Question as _;
+use darter_swarm::wire::{AnswerFrame, OpeningFrame};
 use http::{Method, StatusCode};
 use serde_json::{Value, json};
 use tokio::sync::{Semaphore, watch};
@@ -311,15 +313,19 @@ async fn many_logins_give_a_member_no_more_orders_at_once_than_one() {
                     let reply = member.answer(incoming.peer, call).await;
                     stream.send_last(&reply).await
                 }
-                Some(OpeningFrame::Command(_)) => {
+                Some(OpeningFrame::Question(question)) if question.name == FetchTask::NAME => {
                     let Ok(order) = orders.try_acquire() else {
-                        return stream.send_last(&CommandReply::Failed).await;
+                        return stream
+                            .send_last(&AnswerFrame::Answer(FetchOutcome::Failed))
+                            .await;
                     };
                     while released.changed().await.is_ok() && !*released.borrow() {
-                        stream.send(&CommandReply::Working).await?;
+                        stream.send(&AnswerFrame::<FetchOutcome>::Working).await?;
                     }
                     drop(order);
-                    stream.send_last(&CommandReply::Done).await
+                    stream
+                        .send_last(&AnswerFrame::Answer(FetchOutcome::Done))
+                        .await
                 }
                 _ => Ok(()),
             }

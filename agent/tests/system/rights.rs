@@ -577,15 +577,7 @@ impl Eavesdropper {
                         OpeningFrame::RequestTurn { .. } | OpeningFrame::Batch { .. } => {
                             stream.send(&TurnReply::NotCached).await?
                         }
-                        OpeningFrame::Search { .. }
-                        | OpeningFrame::RequestNodeReport
-                        | OpeningFrame::Note(..)
-                        | OpeningFrame::Hold(_) => {}
-                        OpeningFrame::Command(_)
-                        | OpeningFrame::RequestMemberName
-                        | OpeningFrame::Images
-                        | OpeningFrame::WrongBytesNotice(_) => {}
-                        OpeningFrame::Why(_) => {}
+                        OpeningFrame::Search { .. } | OpeningFrame::Question(_) => {}
                     }
                     Ok(())
                 }

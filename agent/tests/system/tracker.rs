@@ -8,10 +8,12 @@ use std::sync::Arc;
 use darter_common::rate::BandwidthLimits;
 use darter_common::sizes::BuiltInLimits;
 use darter_demo::image::DemoBlob;
+use darter_exchange::claims::Claim;
 use darter_exchange::gossip::tracker::GossipTracker;
 use darter_exchange::member_names::MemberNames;
 use darter_exchange::pull::{BlobRequest, PullContext, Pulls};
-use darter_exchange::upload::{PeerStreamServer, Responders};
+use darter_exchange::questions::Answerers;
+use darter_exchange::upload::PeerStreamServer;
 use darter_swarm::identity::ClusterKeys;
 use darter_swarm::wire::{Call, Reply};
 use darter_testing::{ScriptedServer, SeenRequest, serve};
@@ -22,6 +24,7 @@ use darter_tracker::{
 };
 use darter_transport::TransportMode;
 use futures_util::TryStreamExt as _;
+use futures_util::future::join_all;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
@@ -67,14 +70,9 @@ impl TrackerNode {
             "subject".to_owned(),
             Arc::default(),
         ));
-        let responders = Responders {
-            images: Box::new(|_, _| Box::pin(async { Ok(()) })),
-            report: Box::new(Default::default),
-            hold: Box::new(|_| Box::pin(std::future::pending())),
-            why: Box::new(|_| Box::pin(std::future::pending())),
-        };
         let peers = member.node.peer_requests.clone();
-        let uploader = PeerStreamServer::new(pulls.clone(), peers, member_names, responders);
+        let uploader =
+            PeerStreamServer::new(pulls.clone(), peers, member_names, Answerers::default());
         let uploads =
             tokio::spawn(uploader.run(member.transport.clone(), stopping.clone(), PATIENCE));
         Self {
@@ -141,6 +139,29 @@ async fn conforms(modes: [TransportMode; 3]) {
     subjects.home = gone.member.id;
     gone.stop().await;
     assert!(conformance::check(&subjects, 9).await.is_err());
+}
+
+#[tokio::test(start_paused = true)]
+async fn one_member_gets_a_claim_which_outlives_any_one_member() {
+    let [first, second, third] = three_nodes([TransportMode::Auto; 3], None).await;
+    let term = PATIENCE * 10;
+    // With this many jobs, each member is likely to be the home of one.
+    let jobs = Vec::from_iter((0..12).map(|number| format!("job {number}")));
+    for job in &jobs {
+        let claims = [&first, &second, &third].map(|node| node.pulls.claims.claim(job, term));
+        let mut claims = join_all(claims).await;
+        claims.retain(|claim| *claim != Claim::Taken);
+        assert_eq!(claims, [Claim::Granted], "{job}");
+    }
+    let claims = &first.pulls.claims;
+    assert_eq!(claims.claim("short", term).await, Claim::Granted);
+    claims.finish("short").await;
+    assert_eq!(second.pulls.claims.claim("short", term).await, Claim::Done);
+
+    third.stop().await;
+    for job in &jobs {
+        assert_eq!(claims.claim(job, term).await, Claim::Taken, "{job}");
+    }
 }
 
 #[tokio::test(start_paused = true)]

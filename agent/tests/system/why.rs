@@ -3,7 +3,9 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use darter_admin::why::Why;
 use darter_common::runtime::{CONNECTION_TEST_DIGEST, CONNECTION_TEST_REPOSITORY};
+use darter_exchange::questions::Question as _;
 use darter_swarm::wire::OpeningFrame;
 use darter_testing::{ScriptedReply, ScriptedServer, reply, serve};
 use futures_util::future::join;
@@ -188,7 +190,7 @@ async fn a_pull_that_is_still_running_is_explained() {
 
 #[tokio::test(start_paused = true)]
 async fn members_that_cannot_answer_are_named_and_the_rest_is_shown() {
-    for (is_silent, expected) in [(false, "an earlier release"), (true, "lack of an answer")] {
+    for is_silent in [false, true] {
         let stage = Stage::start(StagePlan {
             agents: 1,
             layers: vec![MIB],
@@ -200,7 +202,9 @@ async fn members_that_cannot_answer_are_named_and_the_rest_is_shown() {
         let member = Arc::new(TestMember::join(&stage, 0).await);
         let _serving = member.serve(move |_, mut incoming| async move {
             let request: Option<OpeningFrame> = incoming.stream.receive().await?;
-            if is_silent && matches!(request, Some(OpeningFrame::Why(_))) {
+            if is_silent
+                && matches!(request, Some(OpeningFrame::Question(asked)) if asked.name == Why::NAME)
+            {
                 std::future::pending::<()>().await;
             }
             Ok(())
@@ -211,7 +215,7 @@ async fn members_that_cannot_answer_are_named_and_the_rest_is_shown() {
         .await;
         let text = why(&stage, 0).await;
         assert!(text.contains(": agent-1 pulled 1.0 MiB"), "{text}");
-        assert!(text.contains(expected), "{text}");
+        assert!(text.contains("lack of an answer"), "{text}");
     }
 }
 

@@ -4,10 +4,8 @@
 use std::net::SocketAddr;
 
 use darter_common::clock;
-use darter_exchange::members::MemberResponse;
-use darter_exchange::reports::HOT_RESTART_MAX;
+use darter_exchange::reports::{HOT_RESTART_MAX, NodeReport};
 use darter_metrics::DownUpstream;
-use darter_swarm::wire::NodeReport;
 use darter_tracker::Role;
 use serde::{Deserialize, Serialize};
 
@@ -26,9 +24,6 @@ pub enum NodeHealthState {
     Silent,
     /// One of its health checks fails.
     Failing,
-    /// The node runs an earlier release, which sends no report.
-    #[serde(rename = "earlier")]
-    EarlierRelease,
     /// All its checks pass.
     #[serde(rename = "well")]
     Healthy,
@@ -69,13 +64,13 @@ impl ClusterStatusEntry {
     }
 
     /// Returns the entry of a node that has sent no report.
-    fn unreported(state: NodeHealthState, gossip_address: SocketAddr, name: String) -> Self {
+    fn silent(gossip_address: SocketAddr, name: String) -> Self {
         let report = NodeReport {
             name,
             ..NodeReport::default()
         };
         Self {
-            state,
+            state: NodeHealthState::Silent,
             gossip: Some(gossip_address),
             report,
             sources_down: Vec::new(),
@@ -216,28 +211,24 @@ impl AdminState {
         });
         let mut nodes = vec![own_view(Some(roster.me.gossip_address))];
         nodes.extend(replies.iter().map(|(member, reply)| {
-            let state = match reply {
-                MemberResponse::Replied(report) => {
-                    let down_upstreams = down_upstreams_by_member.remove(&member.id);
-                    return ClusterStatusEntry::reported(
-                        Some(member.gossip_address),
-                        report.clone(),
-                        down_upstreams.unwrap_or_default(),
-                    );
-                }
-                MemberResponse::Unsupported => NodeHealthState::EarlierRelease,
-                MemberResponse::NoResponse => NodeHealthState::Silent,
-            };
+            if let Some(report) = reply {
+                let down_upstreams = down_upstreams_by_member.remove(&member.id);
+                return ClusterStatusEntry::reported(
+                    Some(member.gossip_address),
+                    report.clone(),
+                    down_upstreams.unwrap_or_default(),
+                );
+            }
             let name_record = self
                 .member_names
                 .as_ref()
                 .and_then(|names| names.get(&member.id));
             let name = name_record.unwrap_or_default().name;
-            ClusterStatusEntry::unreported(state, member.gossip_address, name)
+            ClusterStatusEntry::silent(member.gossip_address, name)
         }));
         let silent_view = |address| {
             let name = self.name_last_seen_at_address(address).unwrap_or_default();
-            ClusterStatusEntry::unreported(NodeHealthState::Silent, address, name)
+            ClusterStatusEntry::silent(address, name)
         };
         nodes.extend(
             members::addresses_without_member(&roster, &bootstrap_addresses).map(silent_view),

@@ -14,9 +14,9 @@ use darter_common::host::{HostPattern, HostPort};
 use darter_common::readable::{ByteSize, abbreviated_list, sanitized, sanitized_and_indented};
 use darter_common::server::Server;
 use darter_exchange::gossip::AloneStatus;
+use darter_exchange::reports::FailedCheck;
 use darter_metrics::{Metrics, MissReason, MissRecord};
 use darter_store as store;
-use darter_swarm::wire::FailedCheck;
 use darter_tools::advice;
 use serde::Serialize;
 

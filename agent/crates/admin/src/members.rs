@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
 use darter_exchange::gossip::{Member, Roster};
-use darter_swarm::wire::MemberName;
+use darter_exchange::member_names::MemberName;
 use darter_tracker::{NodeId, Role};
 use serde::{Deserialize, Serialize};
 

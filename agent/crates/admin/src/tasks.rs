@@ -7,12 +7,11 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use darter_common::readable;
-use darter_exchange::command::{self, Commander};
+use darter_exchange::command::{self, Commander, RemoveOutcome};
 use darter_exchange::gossip::Gossip;
 use darter_exchange::pull::{Pulls, ReceivedBytes, is_per_upstream_copy_of};
 use darter_store::Store;
 use darter_swarm::holdings::QUARTERS_ALL;
-use darter_swarm::wire::CommandReply;
 use darter_tracker::{Bitmap, Geometry, TaskId};
 use http::StatusCode;
 use serde::{Deserialize, Serialize};
@@ -74,20 +73,16 @@ impl TaskView {
 pub(super) async fn remove(id_or_digest: &str, pulls: &Arc<Pulls>) -> AdminResponse {
     let removed = match id_or_digest.parse() {
         Ok(task) => command::remove(task, pulls).await,
-        Err(_) => CommandReply::NotCached,
+        Err(_) => RemoveOutcome::NotCached,
     };
     let (status, text) = match removed {
-        CommandReply::Done => (StatusCode::OK, "removed from this node\n"),
-        CommandReply::InUse => (
+        RemoveOutcome::Done => (StatusCode::OK, "removed from this node\n"),
+        RemoveOutcome::InUse => (
             StatusCode::CONFLICT,
             "the task is being pulled or read, so it was not removed: try again later\n",
         ),
-        CommandReply::NotCached => (StatusCode::NOT_FOUND, "no such task in the cache\n"),
-        // A removal on this node fails only when the agent is stopping, and never replies
-        // `Working`.
-        CommandReply::Failed | CommandReply::Working => {
-            (StatusCode::SERVICE_UNAVAILABLE, "the agent is stopping\n")
-        }
+        RemoveOutcome::NotCached => (StatusCode::NOT_FOUND, "no such task in the cache\n"),
+        RemoveOutcome::Failed => (StatusCode::SERVICE_UNAVAILABLE, "the agent is stopping\n"),
     };
     reply(status, TEXT_CONTENT_TYPE, text)
 }
@@ -115,9 +110,9 @@ pub(super) async fn remove_everywhere(
         command::remove(task, pulls),
         commander.remove_from_peers(&tasks)
     );
-    report.done_count += usize::from(local_reply == CommandReply::Done);
+    report.done_count += usize::from(local_reply == RemoveOutcome::Done);
     let mut text = format!("removed from {} nodes\n", report.done_count);
-    if local_reply == CommandReply::InUse {
+    if local_reply == RemoveOutcome::InUse {
         text.push_str(
             "not removed from this node, where it is being pulled or read: try again later\n",
         );
@@ -132,11 +127,11 @@ pub(super) async fn remove_everywhere(
     if !report.failed.is_empty() {
         let _ = writeln!(
             text,
-            "no answer, or an earlier version that does not support removal: {}",
+            "no answer: {}",
             readable::abbreviated_list(&report.failed)
         );
     }
-    let may_remain_somewhere = local_reply == CommandReply::InUse
+    let may_remain_somewhere = local_reply == RemoveOutcome::InUse
         || !report.members_using_task.is_empty()
         || !report.failed.is_empty();
     let status = match report.done_count {

@@ -8,8 +8,12 @@
 mod activity;
 mod query;
 
+use std::sync::Arc;
+use std::time::Duration;
+
 use darter_exchange::gossip::Member;
-use darter_exchange::members::MemberResponse;
+use darter_exchange::questions::{Answerers, Question};
+use darter_exchange::reports::GetNodeReport;
 use http::StatusCode;
 use serde::{Deserialize, Serialize};
 
@@ -26,15 +30,25 @@ const NAME_BYTES_MAX: usize = 4096;
 /// loses its oldest records.
 const REPLY_BYTES_MAX: usize = 32 << 10;
 
+/// Asks what a member has recorded about the image, file or model with this name.
+#[derive(Serialize, Deserialize)]
+pub struct Why(String);
+
+impl Question for Why {
+    const NAME: &str = "why";
+    const TIMEOUT: Duration = GetNodeReport::TIMEOUT;
+    /// A [`NodeActivity`] as JSON, so that a later release can add fields.
+    type Answer = String;
+}
+
 /// The records of all nodes about one name.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct WhyView {
     /// The nodes that have answered, this one first.
     pub nodes: Vec<NodeActivity>,
-    /// The members that run an earlier release, which does not support this question.
-    #[serde(rename = "earlier")]
-    pub members_of_earlier_release: Vec<String>,
+    /// Always empty. Scripts may expect the field.
+    earlier: Vec<String>,
     /// The members that have sent no usable reply, and the bootstrap addresses at which no member
     /// is known now. Such an address is shown as the name of the member that last had it, if any.
     pub silent: Vec<String>,
@@ -81,18 +95,13 @@ impl AdminState {
         // An agent that has just started does not know the members until it is ready.
         self.readiness.wait().await;
         // The members' names are fetched so that the view can name those that send no reply.
-        let (replies, ()) = tokio::join!(member_queries.ask_why(what), self.fetch_member_names());
+        let question = Why(what.to_owned());
+        let (replies, ()) = tokio::join!(
+            member_queries.members().ask_all(&question),
+            self.fetch_member_names()
+        );
         for (member, reply) in replies {
-            let activity = match reply {
-                MemberResponse::Replied(json) => serde_json::from_str(&json).ok(),
-                MemberResponse::NoResponse => None,
-                MemberResponse::Unsupported => {
-                    view.members_of_earlier_release
-                        .push(self.name_or_address(member));
-                    continue;
-                }
-            };
-            match activity {
+            match reply.and_then(|json| serde_json::from_str(&json).ok()) {
                 Some(activity) => view.nodes.push(activity),
                 None => view.silent.push(self.name_or_address(member)),
             }
@@ -108,7 +117,6 @@ impl AdminState {
         view.silent.extend(addresses_without_member.map(name_at));
         // This node stays first.
         view.nodes[1..].sort_by(|one, other| one.name.cmp(&other.name));
-        view.members_of_earlier_release.sort();
         view.silent.sort();
     }
 
@@ -120,8 +128,19 @@ impl AdminState {
         }
     }
 
+    /// Has this node answer the questions of other members' admin ports.
+    pub fn register_answerers(self: &Arc<Self>, answerers: &mut Answerers) {
+        answerers.register(
+            self,
+            |admin, _, GetNodeReport| async move { admin.report() },
+        );
+        answerers.register(self, |admin, _, Why(what)| async move {
+            admin.answer_why_query(&what).await
+        });
+    }
+
     /// Returns this node's reply to another member's question about `what`, as JSON.
-    pub async fn answer_why_query(&self, what: &str) -> String {
+    async fn answer_why_query(&self, what: &str) -> String {
         let activity = match parse_name(what) {
             Ok(query) => self.activity(&query).await,
             // A later release may accept names that this one does not.

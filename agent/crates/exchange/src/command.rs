@@ -7,6 +7,8 @@
 //! In the `agent` crate, `preheat` chooses the tasks to distribute, and `admin` authorizes the
 //! operator.
 
+mod questions;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::SocketAddr;
@@ -17,17 +19,15 @@ use std::sync::Arc;
 use darter_common::labels::LabelSelector;
 use darter_common::sizes::BuiltInLimits;
 use darter_store::{Removal, Store};
-use darter_swarm::times;
-use darter_swarm::wire::{Command, CommandReply, HoldQuery, HoldReport, HoldState, OpeningFrame};
 use darter_tracker::{NodeId, TaskId};
-use darter_transport::{NetError, Transport};
 use futures_util::FutureExt as _;
 use futures_util::stream::{self, StreamExt as _};
-use tokio::sync::watch;
 
-use crate::gossip::{Member, Roster, zone_number};
-use crate::members::{self, MemberResponse};
+pub use self::questions::{FetchOutcome, FetchTask, MatchLabels, RemoveOutcome, RemoveTask};
+use crate::gossip::{Member, zone_number};
+use crate::members;
 use crate::pull::{Pulls, whole_or_part_tasks};
+use crate::questions::{Answerers, MemberClient, Question};
 
 /// The most fetch commands that one member is sent at a time. Container runtimes request this many
 /// layers at once.
@@ -88,46 +88,18 @@ impl fmt::Display for NodeSelector {
 pub struct CommandReport {
     /// The number of members that completed it. A member that had nothing to remove is not counted.
     pub done_count: usize,
-    /// For `Remove`: members that have not removed the task, because they are pulling or reading
+    /// For a removal: members that have not removed the task, because they are pulling or reading
     /// it.
     pub members_using_task: Vec<SocketAddr>,
-    /// Members that did not respond, failed, or run a release that does not support the command.
+    /// Members that did not respond, or failed.
     pub failed: Vec<SocketAddr>,
-    /// The subset of `failed` whose release does not support the command. Retrying does not help.
-    pub unsupported: Vec<SocketAddr>,
 }
-
-impl CommandReport {
-    /// Groups the members by their responses.
-    fn from_responses(responses: Vec<(Member, MemberResponse<CommandReply>)>) -> Self {
-        let mut report = Self::default();
-        for (member, response) in responses {
-            match response {
-                MemberResponse::Replied(CommandReply::Done) => report.done_count += 1,
-                MemberResponse::Replied(CommandReply::NotCached) => {}
-                MemberResponse::Replied(CommandReply::InUse) => {
-                    report.members_using_task.push(member.peer_address)
-                }
-                _ => report.failed.push(member.peer_address),
-            }
-            if response == MemberResponse::Unsupported {
-                report.unsupported.push(member.peer_address);
-            }
-        }
-        report
-    }
-}
-
-/// The response of a member that has completed a command.
-const DONE: MemberResponse<CommandReply> = MemberResponse::Replied(CommandReply::Done);
 
 /// Sends commands to other members.
 #[derive(Clone)]
 pub struct Commander {
-    /// Connections to the members.
-    pub transport: Transport,
-    /// The members.
-    pub roster: watch::Receiver<Arc<Roster>>,
+    /// The client for the members.
+    pub members: MemberClient,
     /// This node's cache.
     pub store: Arc<Store>,
     /// The sizes that decide whether a file is split into parts, and how long those are.
@@ -138,50 +110,24 @@ impl Commander {
     /// Returns the peers that `nodes` selects. A count selects the peers that rank highest for
     /// `task`, so that a repeated command reaches the same ones.
     pub async fn select_peers(&self, nodes: &NodeSelector, task: &TaskId) -> Vec<Member> {
-        let mut selected = select_ranked(&self.roster.borrow().other_members, nodes, task);
+        let Some(roster) = self.members.roster() else {
+            return Vec::new();
+        };
+        let mut selected = select_ranked(&roster.other_members, nodes, task);
         if let NodeSelector::Labels(selector) = nodes {
-            // Gossip carries no labels, so the members have to be asked. A `HoldQuery` normally
-            // asks about an entry of the `hold` list, and includes that entry's selector. The
-            // default `entry_id` matches no entry, and each member then only replies whether the
-            // selector matches its labels. `upstream_check_age_max` applies only to a real entry.
-            let query = HoldQuery {
-                entry_id: Default::default(),
-                node_selector: selector.to_string(),
-                upstream_check_age_max: None,
-            };
-            let responses = self.query_hold(&[query]).await;
-            // A member that did not respond may have the labels, so it stays selected. A member
-            // whose release does not know the query has no labels.
-            let lacks_labels = |response: &MemberResponse<HoldReport>| match response {
-                MemberResponse::Replied(report) => report.states == [HoldState::Unselected],
-                MemberResponse::Unsupported => true,
-                MemberResponse::NoResponse => false,
-            };
-            let unselected = responses
-                .iter()
-                .filter(|(_, response)| lacks_labels(response));
-            let unselected = BTreeSet::from_iter(unselected.map(|(member, _)| member.id));
+            // Gossip carries no labels. A member that does not say may have them, so it stays.
+            let answers = self
+                .members
+                .ask_all(&MatchLabels(selector.to_string()))
+                .await;
+            let unselected: BTreeSet<NodeId> = answers
+                .into_iter()
+                .filter(|(_, is_match)| is_match.flatten() == Some(false))
+                .map(|(member, _)| member.id)
+                .collect();
             selected.retain(|member| !unselected.contains(&member.id));
         }
         selected
-    }
-
-    /// Asks all peers for the state of the given entries of `hold`, the configured list of images,
-    /// models and files that nodes must always have.
-    pub async fn query_hold(
-        &self,
-        queries: &[HoldQuery],
-    ) -> Vec<(Member, MemberResponse<HoldReport>)> {
-        let members: Vec<Member> = self
-            .roster
-            .borrow()
-            .other_members
-            .values()
-            .copied()
-            .collect();
-        let request = || OpeningFrame::Hold(queries.to_vec());
-        let ask = |member| members::ask(&self.transport, member, request(), times::TIMEOUT);
-        ask_each(members, ask).await
     }
 
     /// Makes each of `members` fetch all `tasks`, which are given with their lengths in bytes.
@@ -203,7 +149,7 @@ impl Commander {
                 }
                 _ => whole_or_part_tasks(whole_task, length, &self.built_in_limits),
             };
-            let fetch = |(task, length)| Command::Fetch { task, length };
+            let fetch = |(task, length)| FetchTask { task, length };
             commands.extend(stored_as.into_iter().map(fetch));
         }
         let commands = &commands;
@@ -211,74 +157,67 @@ impl Commander {
         let fetch_on = move |member: Member| async move {
             let requests = commands
                 .iter()
-                .map(|command| self.send_command(member, *command));
+                .map(|command| self.send_command(member, command));
             let requests = stream::iter(Vec::from_iter(requests));
             let mut responses = requests.buffer_unordered(CONCURRENT_TASKS_MAX);
             while let Some(response) = responses.next().await {
-                if response != DONE {
-                    return response;
+                if response != Some(FetchOutcome::Done) {
+                    return FetchOutcome::Failed;
                 }
             }
             on_done();
-            DONE
+            FetchOutcome::Done
         };
-        CommandReport::from_responses(ask_each(members, fetch_on).await)
+        let mut report = CommandReport::default();
+        for (member, outcome) in ask_each(members, fetch_on).await {
+            match outcome {
+                FetchOutcome::Done => report.done_count += 1,
+                FetchOutcome::Failed => report.failed.push(member.peer_address),
+            }
+        }
+        report
     }
 
     /// Makes all other members remove all `tasks`.
     pub async fn remove_from_peers(&self, tasks: &BTreeSet<TaskId>) -> CommandReport {
-        let members: Vec<Member> = self
-            .roster
-            .borrow()
-            .other_members
-            .values()
-            .copied()
-            .collect();
         let remove_on = |member: Member| async move {
-            // One reply sums up all tasks: `InUse` outranks `Done`, which outranks `NotCached` (the
-            // member has nothing of the task).
-            let mut outcome = CommandReply::NotCached;
+            let mut outcome = RemoveOutcome::NotCached;
             for &task in tasks {
-                match self.send_command(member, Command::Remove { task }).await {
-                    MemberResponse::Replied(CommandReply::NotCached) => {}
-                    DONE if outcome == CommandReply::InUse => {}
-                    MemberResponse::Replied(reply @ (CommandReply::Done | CommandReply::InUse)) => {
-                        outcome = reply
-                    }
-                    failure => return failure,
-                }
-            }
-            MemberResponse::Replied(outcome)
-        };
-        CommandReport::from_responses(ask_each(members, remove_on).await)
-    }
-
-    /// Sends one command to a member, and returns the member's last reply.
-    async fn send_command(&self, member: Member, command: Command) -> MemberResponse<CommandReply> {
-        let exchange = async {
-            let mut stream =
-                members::open(&self.transport, member, &OpeningFrame::Command(command)).await?;
-            // A release that does not know the command closes the stream without a reply.
-            let mut last_response = MemberResponse::Unsupported;
-            // The loop needs no timeout, because the transport fails the stream of a dead
-            // connection.
-            while let Some(reply) = stream.receive::<CommandReply>().await? {
-                last_response = MemberResponse::Replied(reply);
-                if reply != CommandReply::Working {
+                let answer = self.send_command(member, &RemoveTask(task)).await;
+                outcome = outcome.max(answer.unwrap_or(RemoveOutcome::Failed));
+                if outcome == RemoveOutcome::Failed {
                     break;
                 }
             }
-            Ok::<_, NetError>(last_response)
+            outcome
         };
-        exchange.await.unwrap_or_else(|error| {
+        let mut report = CommandReport::default();
+        for (member, outcome) in ask_each(self.members.others(), remove_on).await {
+            match outcome {
+                RemoveOutcome::NotCached => {}
+                RemoveOutcome::Done => report.done_count += 1,
+                RemoveOutcome::InUse => report.members_using_task.push(member.peer_address),
+                RemoveOutcome::Failed => report.failed.push(member.peer_address),
+            }
+        }
+        report
+    }
+
+    async fn send_command<Q: Question + fmt::Debug>(
+        &self,
+        member: Member,
+        command: &Q,
+    ) -> Option<Q::Answer> {
+        let answer = self.members.ask(member, command).await;
+        if let Err(error) = &answer {
             tracing::debug!(
                 member = %member.peer_address,
                 %error,
                 ?command,
                 "a member failed to run a command"
             );
-            MemberResponse::NoResponse
-        })
+        }
+        answer.ok()
     }
 }
 
@@ -311,50 +250,54 @@ fn select_ranked(
     }
 }
 
-/// Runs an operator's command that another member has forwarded.
-pub(crate) async fn execute(command: Command, pulls: &Arc<Pulls>) -> CommandReply {
-    match command {
-        Command::Fetch { task, length } => {
-            if !pulls
-                .fetch_from_peers_with_retries(task, length, FETCH_ATTEMPTS)
-                .await
-            {
-                return CommandReply::Failed;
-            }
-            // Without this, the store could drop the new blob before it is written to disk, to free
-            // the memory of its write buffer.
-            pulls.context.store.forbid_stream_only(&task);
-            CommandReply::Done
-        }
-        Command::Remove { task } => remove(task, pulls).await,
+pub(crate) fn register_answerers(pulls: &Arc<Pulls>, answerers: &mut Answerers) {
+    answerers.register(pulls, |pulls, peer, command: FetchTask| async move {
+        log_received(peer, &command);
+        fetch(command, &pulls).await
+    });
+    answerers.register(pulls, |pulls, peer, command: RemoveTask| async move {
+        log_received(peer, &command);
+        remove(command.0, &pulls).await
+    });
+}
+
+fn log_received(peer: NodeId, command: &dyn fmt::Debug) {
+    tracing::info!(%peer, ?command, "received an operator's command from another member");
+}
+
+async fn fetch(FetchTask { task, length }: FetchTask, pulls: &Arc<Pulls>) -> FetchOutcome {
+    if !pulls
+        .fetch_from_peers_with_retries(task, length, FETCH_ATTEMPTS)
+        .await
+    {
+        return FetchOutcome::Failed;
     }
+    // Without this, the store could drop the new blob before it is written to disk, to free the
+    // memory of its write buffer.
+    pulls.context.store.forbid_stream_only(&task);
+    FetchOutcome::Done
 }
 
 /// Removes `task` from this node's cache, together with any copy of the same blob that is shared
 /// only among the clients of one upstream. Their parts are removed too. The other
 /// members learn from gossip that this node no longer has the blob.
-pub async fn remove(task: TaskId, pulls: &Arc<Pulls>) -> CommandReply {
+pub async fn remove(task: TaskId, pulls: &Arc<Pulls>) -> RemoveOutcome {
     let pulls = pulls.clone();
     match tokio::task::spawn_blocking(move || pulls.remove_task_and_copies(task)).await {
-        Ok(removals) if removals.contains(&Removal::InUse) => CommandReply::InUse,
-        Ok(removals) if removals.contains(&Removal::Done) => CommandReply::Done,
-        Ok(_) => CommandReply::NotCached,
+        Ok(removals) if removals.contains(&Removal::InUse) => RemoveOutcome::InUse,
+        Ok(removals) if removals.contains(&Removal::Done) => RemoveOutcome::Done,
+        Ok(_) => RemoveOutcome::NotCached,
         // The blocking job has been cancelled because the agent is stopping, or has panicked.
-        Err(_) => CommandReply::Failed,
+        Err(_) => RemoveOutcome::Failed,
     }
 }
 
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
-    use std::time::Duration;
-
-    use darter_store::{DiskSpace, StoreSettings};
-    use darter_swarm::identity::{ClusterKeys, NodeKey};
     use darter_tracker::{Digest, Role};
 
     use super::*;
-    use darter_transport::TransportMode;
 
     const NO_ZONE: u16 = 0;
 
@@ -401,101 +344,6 @@ mod tests {
                     .unwrap_err()
                     .contains("zone=NAME"),
                 "{wrong}"
-            );
-        }
-    }
-
-    /// `OpeningFrame` as a member decodes it that knows no commands.
-    #[derive(Debug, serde::Deserialize)]
-    enum FrameWithoutCommands {
-        _Call,
-        _Session,
-        _Piece,
-        _RequestTurn,
-    }
-
-    /// Creates a member that listens on loopback.
-    fn member(key_seed: u8, mode: TransportMode) -> (Transport, Member) {
-        let keys = Arc::new(ClusterKeys::new("lab", &[[1; 32]]).unwrap());
-        let epoch = 1;
-        let key = NodeKey::new(&keys, &[key_seed; 32], epoch).unwrap();
-        let transport =
-            Transport::bind(([127, 0, 0, 1], 0).into(), mode, keys, &key, Arc::default()).unwrap();
-        let address = transport.local_addr();
-        let member = Member {
-            id: key.id(),
-            gossip_address: address,
-            peer_address: address,
-            epoch,
-            role: Role::Node,
-            zone: NO_ZONE,
-        };
-        (transport, member)
-    }
-
-    fn empty_store(cache: &tempfile::TempDir) -> Arc<Store> {
-        let settings = StoreSettings {
-            dir: cache.path().join("cache"),
-            runtime_blob_dir: None,
-            max_size: DiskSpace::Bytes(0),
-            min_free: DiskSpace::Bytes(0),
-            relay_allowance_bytes: 0,
-            idle_timeout: Duration::ZERO,
-            verify_before_stream: false,
-            piece_cache_bytes: 0,
-            write_buffer_bytes: 0,
-            buffered_blob_bytes_min: 1 << 20,
-            write_delay: Duration::ZERO,
-        };
-        Store::open(settings, Arc::default()).unwrap()
-    }
-
-    #[tokio::test]
-    async fn an_unknown_request_is_distinguished_from_failure() {
-        for mode in [TransportMode::Quic, TransportMode::Tcp] {
-            let (own_transport, me) = member(1, mode);
-            let (old_transport, old_member) = member(2, mode);
-            let (new_transport, new_member) = member(3, mode);
-            let roster = Roster {
-                me,
-                other_members: BTreeMap::new(),
-            };
-            let cache = tempfile::tempdir().unwrap();
-            let store = empty_store(&cache);
-            let commander = Commander {
-                transport: own_transport,
-                roster: watch::channel(Arc::new(roster)).1,
-                store,
-                built_in_limits: BuiltInLimits::DEFAULT,
-            };
-            let run_old_member = async {
-                let mut stream = old_transport.accept().await.unwrap().stream;
-                stream.receive::<FrameWithoutCommands>().await.unwrap_err();
-                drop(stream);
-                std::future::pending::<()>().await;
-            };
-            // This member knows the command, but closes the stream before its final reply.
-            let run_new_member = async {
-                let mut stream = new_transport.accept().await.unwrap().stream;
-                stream.receive::<OpeningFrame>().await.unwrap();
-                stream.send(&CommandReply::Working).await.unwrap();
-                drop(stream);
-                std::future::pending::<()>().await;
-            };
-            let task_and_length = (TaskId::blob(Digest::Sha256([7; 32])), 1);
-            let report = tokio::select! {
-                report = commander.make_members_fetch(
-                    vec![old_member, new_member],
-                    std::slice::from_ref(&task_and_length),
-                    || {},
-                ) => report,
-                () = run_old_member => unreachable!(),
-                () = run_new_member => unreachable!(),
-            };
-            assert_eq!(
-                (report.failed.len(), report.unsupported),
-                (2, vec![old_member.peer_address]),
-                "{mode:?}"
             );
         }
     }

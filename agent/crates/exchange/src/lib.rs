@@ -10,23 +10,25 @@
 //! signatures of the pieces that this node receives, and provides the vouchers for the batches that
 //! it sends.
 //!
-//! [`members`] sends requests to other members. Through `members`, [`command`] forwards an
-//! operator's commands, [`member_names`] caches the members' names, and [`reports`] collects their
-//! health. `notes` keeps short texts in memory for other members to read, such as the current
-//! version of an S3 object. [`traces`] exports spans to a collector, and [`traffic`] counts the
-//! bytes received from each peer.
+//! [`questions`] is the one way to ask other members anything else. Through it, [`command`]
+//! forwards an operator's commands, [`member_names`] caches the members' names, [`reports`]
+//! collects their health, [`notes`] shares short texts, and [`claims`] chooses one member for a
+//! job. [`members`] ranks members and bounds a fan-out. [`traces`] exports spans to a collector,
+//! and [`traffic`] counts the bytes received from each peer.
 //!
 //! The `swarm` crate makes the decisions, and the `transport` crate connects the members.
 
+pub mod claims;
 pub mod command;
 pub mod gossip;
 pub mod member_names;
 pub mod members;
 mod messages;
 pub mod node;
-mod notes;
+pub mod notes;
 pub mod peer;
 pub mod pull;
+pub mod questions;
 pub mod reports;
 pub mod traces;
 pub mod traffic;

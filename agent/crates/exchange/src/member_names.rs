@@ -7,21 +7,21 @@ use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use darter_common::lock::lock;
-use darter_swarm::wire::{MemberName, OpeningFrame};
 use darter_tracker::NodeId;
 use darter_transport::Transport;
 use futures_util::StreamExt as _;
+use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 
 use crate::gossip::{Member, Roster};
 use crate::members;
+use crate::questions::{MemberClient, Question};
 
 /// How long `fetch_missing` waits for names. It is also the timeout of each request.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The retry delay for a member that sent no name. It was busy, or its release does not support
-/// names.
+/// The retry delay for a member that sent no name.
 const RETRY_DELAY: Duration = Duration::from_secs(60);
 
 /// No valid configuration has a longer name or zone. A response with a longer one is ignored.
@@ -30,11 +30,30 @@ const NAME_BYTES_MAX: usize = 253;
 /// The most addresses whose names are remembered. Beyond this, an arbitrary one is forgotten.
 const ADDRESSES_MAX: usize = 8192;
 
+/// A member's human-readable name and zone.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MemberName {
+    /// The member's `node.name`.
+    pub name: String,
+    /// Its zone, or empty if it has none.
+    pub zone: String,
+}
+
+/// Asks a member for its name and zone.
+#[derive(Serialize, Deserialize)]
+pub struct GetMemberName;
+
+impl Question for GetMemberName {
+    const NAME: &str = "member name";
+    const TIMEOUT: Duration = LOOKUP_TIMEOUT;
+    type Answer = MemberName;
+}
+
 /// A cache of the members' names.
 pub struct MemberNames {
     own_name: String,
     own_zone: Arc<OnceLock<String>>,
-    transport: Transport,
+    members: MemberClient,
     roster: watch::Receiver<Arc<Roster>>,
     /// For each member that has been asked, its response and when that arrived. Without a valid
     /// response, the entry has the time of the request and `None`.
@@ -58,7 +77,7 @@ impl MemberNames {
         Self {
             own_name,
             own_zone,
-            transport,
+            members: MemberClient::new(Some((transport, roster.clone()))),
             roster,
             responses: Mutex::default(),
             name_by_address: Mutex::default(),
@@ -129,15 +148,10 @@ impl MemberNames {
         // The request is recorded as failed in advance, so that a cancelled request counts as
         // failed too.
         lock(&self.responses).insert(member.id, (Instant::now(), None));
-        let request = members::ask(
-            &self.transport,
-            member,
-            OpeningFrame::RequestMemberName,
-            LOOKUP_TIMEOUT,
-        );
+        let request = self.members.ask(member, &GetMemberName);
         let is_short_enough =
             |response: &MemberName| response.name.len().max(response.zone.len()) <= NAME_BYTES_MAX;
-        if let Some(response) = request.await.into_reply().filter(is_short_enough) {
+        if let Some(response) = request.await.ok().filter(is_short_enough) {
             let mut name_by_address = lock(&self.name_by_address);
             if name_by_address.len() >= ADDRESSES_MAX {
                 name_by_address.pop_first();

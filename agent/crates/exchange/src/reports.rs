@@ -1,6 +1,5 @@
 //! Asks all members for their health and traffic, for `darter status --cluster`. The same request
-//! serves as a probe, which shows whether this node reaches any member. This module also asks all
-//! members for what `darter why` needs, and for their traffic between zones. The submodule
+//! serves as a probe, which shows whether this node reaches any member. The submodule
 //! `departures` tracks the members that have left, and may be about to be replaced.
 //!
 //! A *report* is a member's reply about its health and traffic. A member's *successor* is the agent
@@ -8,6 +7,7 @@
 //! *roster* is gossip's current list of the members.
 
 mod departures;
+mod report;
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, MutexGuard};
@@ -15,7 +15,6 @@ use std::time::Duration;
 
 use darter_common::lock::lock;
 use darter_swarm::isolation::Isolation;
-use darter_swarm::wire::{NodeReport, OpeningFrame};
 use darter_transport::Transport;
 use futures_util::StreamExt as _;
 use futures_util::future::join_all;
@@ -25,12 +24,11 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use self::departures::Departures;
 pub use self::departures::HOT_RESTART_MAX;
+pub use self::report::{FailedCheck, GetNodeReport, NodeReport};
 use crate::gossip::tracker::GossipTracker;
 use crate::gossip::{Member, Roster};
-use crate::members::{self, MemberResponse};
-
-/// How long a member may take to send its report.
-const REPLY_TIMEOUT: Duration = Duration::from_millis(1500);
+use crate::members;
+use crate::questions::{AskError, MemberClient, Question as _};
 
 /// How many members one round of [`MemberQueries::monitor_reachability`] probes.
 const PROBED_MEMBERS_MAX: usize = 3;
@@ -45,12 +43,12 @@ const PROBE_ROUNDS_MIN: usize = 4;
 /// How long an operator's command waits for members that restart.
 const SUCCESSOR_WAIT_MAX: Duration = Duration::from_secs(30);
 
-type ReportReply = MemberResponse<NodeReport>;
+type ReportReply = Option<NodeReport>;
 type ReportReplies = Arc<[(Member, ReportReply)]>;
 
 /// Collects the reports of the other members.
 pub struct MemberQueries {
-    transport: Transport,
+    members: MemberClient,
     roster: watch::Receiver<Arc<Roster>>,
     /// When `collect` last finished asking the members, and their replies. The lock is held while
     /// it asks.
@@ -66,7 +64,7 @@ impl MemberQueries {
         let departures = Departures::new(roster.borrow().clone()).into();
         Self {
             departures,
-            transport,
+            members: MemberClient::new(Some((transport, roster.clone()))),
             roster,
             last_collection: Mutex::default(),
             is_isolated: AtomicBool::new(false),
@@ -99,17 +97,10 @@ impl MemberQueries {
         replies
     }
 
-    /// Asks all peers what they have recorded about `content_name`, which names an image, a file or
-    /// a model. Each reply is JSON; see [`OpeningFrame::Why`].
-    pub async fn ask_why(&self, content_name: &str) -> Vec<(Member, MemberResponse<String>)> {
-        let roster = self.roster.borrow().clone();
-        let ask = |member: Member| async move {
-            let request = OpeningFrame::Why(content_name.to_owned());
-            let reply = members::ask(&self.transport, member, request, REPLY_TIMEOUT).await;
-            (member, reply)
-        };
-        let requests = roster.other_members.values().copied().map(ask);
-        members::ask_concurrently(requests).collect().await
+    /// Returns the client for other questions.
+    #[must_use]
+    pub fn members(&self) -> &MemberClient {
+        &self.members
     }
 
     /// Records each departure until gossip ends.
@@ -160,8 +151,10 @@ impl MemberQueries {
     /// `SUCCESSOR_WAIT_MAX`.
     pub async fn wait_for_successor(&self, member: Member) -> Option<Member> {
         let called_at = Instant::now();
-        let has_left = self.has_left_by(member, called_at + REPLY_TIMEOUT).await;
-        if !has_left && self.ask_for_report(member).await != MemberResponse::NoResponse {
+        let has_left = self
+            .has_left_by(member, called_at + GetNodeReport::TIMEOUT)
+            .await;
+        if !has_left && self.responds(member).await {
             return None;
         }
         self.wait_for_member_at_address_of(member, called_at + SUCCESSOR_WAIT_MAX, |other| {
@@ -213,16 +206,9 @@ impl MemberQueries {
         let roster = self.roster.borrow().clone();
         let members = roster.other_members.values().copied();
         let members = members.sample(&mut rand::rng(), PROBED_MEMBERS_MAX);
-        let replies = join_all(
-            members
-                .into_iter()
-                .map(|member| self.ask_for_report(member)),
-        )
-        .await;
-        !replies.is_empty()
-            && replies
-                .iter()
-                .all(|reply| *reply == MemberResponse::NoResponse)
+        let probes = members.into_iter().map(|member| self.responds(member));
+        let has_responded = join_all(probes).await;
+        !has_responded.is_empty() && !has_responded.contains(&true)
     }
 
     /// Locks the departures, and brings them up to date with the roster.
@@ -245,14 +231,9 @@ impl MemberQueries {
             let asked_at = Instant::now();
             let reply = self.ask_for_report(member).await;
             // A member that sends no report may be restarting. Gossip has until this deadline to
-            // show that the member has left. A member that has closed the stream without a reply
-            // (`Unsupported`) may just be too old to know the request, so it gets no extra time.
-            let deadline = match reply {
-                MemberResponse::Replied(_) => return Some((member, reply)),
-                MemberResponse::Unsupported => asked_at,
-                MemberResponse::NoResponse => asked_at + REPLY_TIMEOUT,
-            };
-            if !self.has_left_by(member, deadline).await {
+            // show that the member has left.
+            let deadline = asked_at + GetNodeReport::TIMEOUT;
+            if reply.is_some() || !self.has_left_by(member, deadline).await {
                 return Some((member, reply));
             }
         }
@@ -296,12 +277,11 @@ impl MemberQueries {
     }
 
     async fn ask_for_report(&self, member: Member) -> ReportReply {
-        members::ask(
-            &self.transport,
-            member,
-            OpeningFrame::RequestNodeReport,
-            REPLY_TIMEOUT,
-        )
-        .await
+        self.members.ask(member, &GetNodeReport).await.ok()
+    }
+
+    async fn responds(&self, member: Member) -> bool {
+        let answer = self.members.ask(member, &GetNodeReport).await;
+        matches!(answer, Ok(_) | Err(AskError::Declined))
     }
 }

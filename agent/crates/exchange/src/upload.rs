@@ -2,15 +2,12 @@
 //! this node in its role as a home, and other requests, such as an operator's commands.
 //!
 //! `serve` accepts the streams, `turns` gives out turns, and `piece` sends pieces. [`requests`]
-//! passes the peers' requests to the node's loop, which makes the decisions. Requests that concern
-//! other parts of the agent, such as `darter why` or the `hold` list, go to the callbacks in
-//! [`Responders`].
+//! passes the peers' requests to the node's loop, which makes the decisions. Questions go to
+//! [`crate::questions::Answerers`].
 
 mod piece;
 pub mod requests;
 pub mod serve;
 mod turns;
 
-pub use self::serve::{
-    AnswerWhy, BuildNodeReport, PeerStreamServer, ReportHold, Responders, ServeImages,
-};
+pub use self::serve::PeerStreamServer;

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 const MANIFEST_GET_PREFIX: &str = "GET ";
 
-/// A request to an upstream. Stored facts have it as one text, whose start tells the variants apart.
+/// A request to an upstream. It is stored as a text, whose start tells the variants apart.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(from = "String", into = "String")]
 pub enum Check {

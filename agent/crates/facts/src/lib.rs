@@ -14,8 +14,8 @@
 //! 3. [`store`] has this node's facts, saves them on disk, and exchanges them with the other
 //!    members. [`filter`] has the query that selects the facts of many images at once.
 //! 4. [`peer_probe`] asks other members whether an upstream is down for them too.
-//! 5. [`members`] sends requests to members, and [`saved`] lets small values survive a restart. The
-//!    crate `images` uses both as well.
+//! 5. [`questions`] has the messages of `store`. [`saved`] lets small values survive a restart,
+//!    also for the crate `images`.
 //!
 //! `proxy::outage` decides when an upstream counts as down.
 
@@ -23,9 +23,9 @@ pub mod access;
 pub mod check;
 pub mod fact;
 pub mod filter;
-pub mod members;
 pub mod peer_probe;
 pub mod possession;
+pub mod questions;
 pub mod saved;
 pub mod store;
 pub mod tag;

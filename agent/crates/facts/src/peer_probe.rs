@@ -3,25 +3,39 @@
 //! A rate limiter that counts by IP address refuses all requests of one node, including its probes.
 //! Only another node can tell such a rate limit from an outage.
 
-use std::sync::OnceLock;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use darter_exchange::gossip::Member;
+use darter_exchange::questions::{Answerers, MemberClient, Question};
 use futures_util::StreamExt as _;
 use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
 use rand::seq::IteratorRandom as _;
+use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 
-pub use crate::members::ProbeRequest;
-use crate::members::{MemberClient, MemberRequest};
-
-/// The most members that are asked. One is not enough: that member may be rate-limited too, or run
-/// a release that does not know `ProbeRequest`.
+/// The most members that are asked. One is not enough: that member may be rate-limited too.
 const ASKED_MAX: usize = 5;
 
 /// How long this node waits for the members' replies, and for its own probe on a member's behalf.
 const TIMEOUT: Duration = Duration::from_secs(15);
+
+/// Has a member probe an upstream.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct ProbeRequest {
+    /// `scheme://host:port` of the server whose configured CA certificates the probe uses. If `url`
+    /// is that of a token service, this is the registry that uses the service.
+    pub server: String,
+    /// A URL to which the upstream responds without credentials.
+    pub url: String,
+}
+
+impl Question for ProbeRequest {
+    const NAME: &str = "probe upstream";
+    const TIMEOUT: Duration = TIMEOUT;
+    /// Whether the upstream responds, or `None` if the member cannot tell.
+    type Answer = Option<bool>;
+}
 
 /// Probes an upstream from this node, and returns whether it responds. `None` means that this node
 /// cannot tell.
@@ -63,10 +77,10 @@ impl PeerProbes {
             .sample(&mut rand::rng(), ASKED_MAX);
         let replies: FuturesUnordered<_> = members
             .into_iter()
-            .map(|member| self.ask(member, request))
+            .map(|member| self.members.ask(member, request))
             .collect();
-        let is_up = replies.any(|reply| async move { reply == Some(true) });
-        timeout(TIMEOUT, is_up).await.unwrap_or_default() || self.members.has_left()
+        let is_up = replies.any(|reply| async move { matches!(reply, Ok(Some(true))) });
+        is_up.await || self.members.has_left()
     }
 
     /// Returns whether there are other members, and the upstream responds to none that is asked. A
@@ -75,14 +89,10 @@ impl PeerProbes {
         !self.members.others().is_empty() && !self.is_up_for_any_member(request).await
     }
 
-    /// Probes an upstream for a member. Returns `None` if this node cannot tell.
-    pub async fn serve(&self, request: ProbeRequest) -> Option<bool> {
-        timeout(TIMEOUT, self.probe.get()?(request)).await.ok()?
-    }
-
-    /// Returns whether the upstream responds to `member`, or `None` if the member does not say.
-    async fn ask(&self, member: Member, request: &ProbeRequest) -> Option<bool> {
-        let request = MemberRequest::Probe(request.clone());
-        self.members.ask_yes_or_no(member, request).await
+    /// Has this node probe upstreams for other members.
+    pub fn register_answerers(self: &Arc<Self>, answerers: &mut Answerers) {
+        answerers.register(self, |probes, _, request: ProbeRequest| async move {
+            timeout(TIMEOUT, probes.probe.get()?(request)).await.ok()?
+        });
     }
 }

@@ -20,16 +20,17 @@ mod table;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
-use std::sync::{Mutex, OnceLock};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use darter_common::clock::WallTime;
 use darter_common::lock::lock;
 use darter_common::sizes::BuiltInLimits;
 use darter_exchange::gossip::Member;
+use darter_exchange::questions::{Answerers, MemberClient};
 use darter_store::SavedFile;
 use darter_swarm::tags::ManifestInfo;
-use darter_tracker::{Digest, NodeId};
+use darter_tracker::Digest;
 use futures_util::StreamExt as _;
 use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
@@ -41,8 +42,8 @@ pub use self::keys::KeysOutlastingRotation;
 use self::table::FactTable;
 pub use self::table::ScopedFacts;
 use crate::access::{AccessRequest, FactLookup};
-use crate::fact::{Fact, FactReply, FactRequest, FactValue, Grantee, Scope, Subject};
-use crate::members::MemberClient;
+use crate::fact::{Fact, FactRequest, FactValue, Grantee, Scope, Subject};
+use crate::questions::{LearnKeys, SelectFacts};
 use crate::saved;
 
 /// The file in which a node saves its facts.
@@ -344,9 +345,17 @@ impl FactStore {
         self.exchange.table_changed.notify_one();
     }
 
-    /// Handles a member's request.
-    pub async fn serve(&self, sender: NodeId, request: FactRequest) -> FactReply {
-        self.exchange.serve(sender, request).await
+    /// Has this store answer the other members.
+    pub fn register_answerers(self: &Arc<Self>, answerers: &mut Answerers) {
+        answerers.register(self, |store, sender, request: FactRequest| async move {
+            store.exchange.serve(sender, request).await
+        });
+        answerers.register(self, |store, _, LearnKeys(keys)| async move {
+            store.keys().learn(keys);
+        });
+        answerers.register_series(self, |store, SelectFacts(filter), answers| async move {
+            answers.send_all(store.select_to_send(&filter)).await;
+        });
     }
 
     /// Replicates changed facts to the other members. Never returns.

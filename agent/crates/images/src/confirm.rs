@@ -16,7 +16,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use darter_common::clock::WallTime;
-use darter_facts::members::MemberClient;
+use darter_exchange::questions::MemberClient;
 use darter_tracker::Digest;
 use tokio::time::{Instant, sleep};
 

@@ -14,12 +14,12 @@ use std::time::Duration;
 
 use darter_common::lock::lock;
 use darter_exchange::gossip::Member;
-use darter_facts::members::MemberClient;
+use darter_exchange::questions::MemberClient;
 use darter_tracker::{NodeId, TaskId};
 
 use crate::content::NodeBlobs;
 use crate::image::{ContentDescriptor, ManifestEntries, TaskFingerprint};
-use crate::members::{ImageRequest, request_items};
+use crate::questions::{ListTasks, ReadManifests, ask_for_list};
 
 /// How long members may take to reply.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
@@ -60,7 +60,7 @@ impl Holdings {
         lock(&holdings).add(None, own_fingerprints(content));
         let holdings_ref = &holdings;
         let ask = |member: Member| async move {
-            let frames = request_items(members, member, ImageRequest::ListTasks).await?;
+            let frames = ask_for_list(members, member, &ListTasks).await?;
             lock(holdings_ref).add(Some(member.id), frames);
             Some(())
         };
@@ -117,9 +117,8 @@ impl Holdings {
                 .get(&Some(member.id))?
                 .chunks(MANIFESTS_PER_REQUEST_MAX)
             {
-                let request = ImageRequest::ReadManifests(group.to_vec());
-                let entries: Vec<(TaskId, ManifestEntries)> =
-                    request_items(members, member, request).await?;
+                let question = ReadManifests(group.to_vec());
+                let entries = ask_for_list(members, member, &question).await?;
                 lock(found_ref).extend(entries);
             }
             Some(())

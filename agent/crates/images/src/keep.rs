@@ -25,14 +25,15 @@ use darter_common::readable::abbreviated_list;
 use darter_config::{Config, RepositoryPolicies};
 use darter_exchange::gossip::Member;
 use darter_exchange::pull::Pulls;
-use darter_facts::members::MemberClient;
+use darter_exchange::questions::MemberClient;
 use darter_store::Store;
+use futures_util::FutureExt as _;
 use futures_util::future::join_all;
 use tokio::time::{Instant, sleep};
 
 use crate::image::{ContentDescriptor, Image, ImageName, KeepOrder};
 use crate::inventory::Inventory;
-use crate::members::{KeepReply, request_keep};
+use crate::questions::KeepReply;
 use crate::recorded;
 pub(crate) use ledger::is_attachment_name;
 use ledger::{KeepLedger, attachment_name};
@@ -195,14 +196,10 @@ impl Keeper {
             copies: 0,
             is_by_rule: false,
         };
+        let release_on = |member| self.members.ask(member, &order).map(Result::ok);
         tokio::join!(
             self.execute(order.clone()),
-            self.members
-                .query_all(RELEASE_TIMEOUT, |member| request_keep(
-                    &self.members,
-                    member,
-                    &order
-                ))
+            self.members.query_all(RELEASE_TIMEOUT, release_on)
         );
     }
 
@@ -384,7 +381,7 @@ impl Keeper {
     async fn send_order(&self, node: Option<Member>, order: &KeepOrder) -> Option<KeepReply> {
         match node {
             Some(member) => {
-                let reply = request_keep(&self.members, member, order).await;
+                let reply = self.members.ask(member, order).await.ok();
                 if reply == Some(KeepReply::Done) {
                     // The keeper needs the facts about the image to serve it in an outage.
                     recorded::send_facts_to(&self.inventory.facts, member, &order.image).await;

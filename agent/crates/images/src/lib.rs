@@ -12,7 +12,7 @@
 //! 3. `inventory` lists this node's images, from `containerd` and from those facts. `naming` finds
 //!    out since when each name in containerd has pointed to its current image, and `content` finds
 //!    an image's blobs in the cache or in the runtime's store.
-//! 4. `search` finds an image on other nodes, with the requests in `members`. `listing` lists all
+//! 4. `search` finds an image on other nodes, with the messages in `questions`. `listing` lists all
 //!    images: those of the inventories, and those that `pulled` puts together from the `holdings`
 //!    (the complete tasks) of all nodes. `forecast` says what an outage would do to each image.
 //! 5. `keep` stores an image on a number of nodes.
@@ -41,11 +41,11 @@ mod image;
 mod inventory;
 mod keep;
 mod listing;
-mod members;
 mod migration;
 mod naming;
 mod plan;
 mod pulled;
+mod questions;
 mod recorded;
 mod search;
 mod unpack;
@@ -62,18 +62,17 @@ use darter_config::{Config, RepositoryPolicies};
 use darter_exchange::gossip::{Member, Roster};
 use darter_exchange::members::ask_concurrently;
 use darter_exchange::pull::{BlobStream, PullError, Pulls};
+use darter_exchange::questions::{AnswerSender, Answerers, MemberClient};
 use darter_facts::FactStore;
-use darter_facts::members::MemberClient;
 use darter_facts::peer_probe::PeerProbes;
 use darter_facts::store::KeysOutlastingRotation;
 use darter_metrics::{DownUpstream, Metrics};
 use darter_store::Store;
 use darter_tracker::{NodeId, TaskId};
-use darter_transport::{NetError, PeerStream, Transport};
+use darter_transport::Transport;
 use futures_util::StreamExt as _;
 use futures_util::future::BoxFuture;
 use tokio::sync::watch;
-use tokio::time::timeout;
 
 pub use containerd::{containerd_version, cri};
 use content::NodeBlobs;
@@ -81,21 +80,24 @@ pub use content::index_entries;
 pub use copies::{BlobCopies, OtherCopy};
 use forecast::kept::KeptImagesCheck;
 pub use forecast::{OfflineReadinessGap, OutageAudience, OutageForecast, PullRoute, PullRoutes};
-use image::Image;
 pub use image::{ContentDescriptor, ImageName, NameError};
+use image::{Image, KeepOrder};
 use inventory::Inventory;
 pub use keep::KeepError;
 use keep::Keeper;
 use listing::Lister;
 pub use listing::{ImageListing, ListedImage};
-use members::ImageRequest;
 pub use plan::{PlanError, UnpackPlan, UnpackState, own_architecture};
+use questions::{
+    BroadcastRollout, FindInCluster, FindLocally, ListCopies, ListTasks, ListUpstreamsDown,
+    ReadManifests, RolloutBegun, Unpack,
+};
 use search::ImageSearch;
 use unpack::Rollouts;
 pub use unpack::{LayerStream, PullLayers, Unpacker, WaitingPull};
 
-/// How long a member has to send its request, once it has opened a stream.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+/// As long as `darter status --cluster` waits for each member's report.
+const UPSTREAMS_DOWN_TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// The images of one cluster, as one agent sees them.
 pub struct Images {
@@ -325,7 +327,7 @@ impl Images {
         report: impl Fn(UnpackState),
     ) -> UnpackState {
         match node {
-            Some(member) => members::request_unpack(&self.members, member, plan, report).await,
+            Some(member) => questions::ask_to_unpack(&self.members, member, plan, report).await,
             None => self.unpacker.unpack(plan, report).await,
         }
     }
@@ -362,7 +364,11 @@ impl Images {
 
     /// Asks the other members which upstreams are down for them.
     pub async fn ask_peers_for_down_upstreams(&self) -> BTreeMap<NodeId, Vec<DownUpstream>> {
-        members::request_upstreams_down(&self.members).await
+        let ask = |member: Member| async move {
+            let upstreams = self.members.ask(member, &ListUpstreamsDown).await.ok()?;
+            Some((member.id, upstreams))
+        };
+        BTreeMap::from_iter(self.members.query_all(UPSTREAMS_DOWN_TIMEOUT, ask).await)
     }
 
     /// Orders `copies` nodes to keep one of this node's images until [`Self::stop_keeping`].
@@ -415,94 +421,70 @@ impl Images {
         self.inventory.close().await;
     }
 
-    /// Handles a request from another member. `ImageRequest` describes each one and its reply.
-    pub fn serve(
-        self: Arc<Self>,
-        sender: NodeId,
-        mut stream: PeerStream,
-    ) -> BoxFuture<'static, Result<(), NetError>> {
-        Box::pin(async move {
-            let Ok(request) = timeout(REQUEST_TIMEOUT, stream.receive()).await else {
-                return Ok(());
-            };
-            match request? {
-                None => Ok(()),
-                Some(ImageRequest::FindLocally(name)) => {
-                    stream
-                        .send_last(&self.inventory.find_and_start_cache_import(&name).await)
-                        .await
-                }
-                Some(ImageRequest::FindInCluster(name)) => {
-                    // The sender treats this node as the home of the search, so this node asks all
-                    // members itself. `latest_in_cluster` would first ask the home.
-                    stream
-                        .send_last(&self.search.latest_from_all_members(&name).await)
-                        .await
-                }
-                Some(ImageRequest::Facts(request)) => {
-                    let reply = self.facts().serve(sender, request).await;
-                    stream.send_last(&reply).await
-                }
-                Some(ImageRequest::CredentialsKeys(keys)) => {
-                    // Facts name credentials by a keyed hash. These are the keys for that hash from
-                    // before the cluster's secret was changed.
-                    self.facts().keys().learn(keys);
-                    stream.send_last(&true).await
-                }
-                Some(ImageRequest::ListCopies) => {
-                    // A copy is one of this node's images, with the details that a forecast needs.
-                    members::send_list(stream, self.lister().own_copies().await).await
-                }
-                Some(ImageRequest::ListTasks) => {
-                    // A fingerprint is a short hash of a task's ID. Each group fits into one frame.
-                    let fingerprint_groups = holdings::own_fingerprints(&self.inventory.content);
-                    members::send_list(stream, fingerprint_groups).await
-                }
-                Some(ImageRequest::ReadManifests(manifests)) => {
-                    let node_blobs = &self.inventory.content;
-                    let entries_by_manifest =
-                        holdings::read_own_manifests(node_blobs, manifests).await;
-                    members::send_list(stream, entries_by_manifest).await
-                }
-                Some(ImageRequest::SelectFacts(filter)) => {
-                    self.facts().send_selected(stream, &filter).await
-                }
-                Some(ImageRequest::Keep(order)) => {
-                    members::send_when_done(stream, self.keeper.execute(order)).await
-                }
-                Some(ImageRequest::Unpack(plan)) => {
-                    let (progress, states) = watch::channel(UnpackState::Waiting);
-                    let report = |state| _ = progress.send(state);
-                    let work = self.unpacker.unpack(&plan, report);
-                    members::send_progress(stream, states, work).await
-                }
-                Some(ImageRequest::BroadcastRollout(plan)) => {
-                    let sent = stream
-                        .send_last(&self.rollouts.is_unpack_enabled_for(&plan))
-                        .await;
-                    // The sender reports a rolling update of pods to this node, as the home of the
-                    // image's repository. Unless this node knows of the update already, it tells
-                    // all members with `RolloutBegun`.
-                    if self.rollouts.enqueue_if_new(&plan) {
-                        self.rollouts.broadcast(&plan).await;
-                    }
-                    sent
-                }
-                Some(ImageRequest::ListUpstreamsDown) => {
-                    stream
-                        .send_last(&self.metrics.outages.down_upstreams())
-                        .await
-                }
-                Some(ImageRequest::Probe(request)) => {
-                    let is_up = self.peer_probes.serve(request).await;
-                    // If this node cannot tell, it replies `false`, as if the upstream had not
-                    // responded.
-                    stream.send_last(&is_up.unwrap_or_default()).await
-                }
-                Some(ImageRequest::RolloutBegun(plan)) => {
-                    stream.send_last(&self.rollouts.enqueue_if_new(&plan)).await
-                }
+    /// Has this node answer the other members' questions about images and facts.
+    pub fn register_answerers(self: &Arc<Self>, answerers: &mut Answerers) {
+        self.facts().register_answerers(answerers);
+        self.peer_probes.register_answerers(answerers);
+        answerers.register(self, |images, _, FindLocally(name)| async move {
+            images.inventory.find_and_start_cache_import(&name).await
+        });
+        answerers.register(self, |images, _, FindInCluster(name)| async move {
+            images.search.latest_from_all_members(&name).await
+        });
+        answerers.register(self, |images, _, ListUpstreamsDown| async move {
+            images.metrics.outages.down_upstreams()
+        });
+        answerers.register(self, |images, _, order: KeepOrder| async move {
+            images.keeper.execute(order).await
+        });
+        answerers.register(self, |images, _, RolloutBegun(plan)| async move {
+            images.rollouts.enqueue_if_new(&plan);
+        });
+        answerers.register_series(self, |images, ListCopies, answers| async move {
+            answers.send_all(images.lister().own_copies().await).await;
+        });
+        answerers.register_series(self, |images, ListTasks, answers| async move {
+            let groups = holdings::own_fingerprints(&images.inventory.content);
+            answers.send_all(groups).await;
+        });
+        answerers.register_series(
+            self,
+            |images, ReadManifests(manifests), answers| async move {
+                let entries =
+                    holdings::read_own_manifests(&images.inventory.content, manifests).await;
+                answers.send_all(entries).await;
+            },
+        );
+        answerers.register_series(self, |images, BroadcastRollout(plan), answers| async move {
+            let rollouts = &images.rollouts;
+            answers.send(rollouts.is_unpack_enabled_for(&plan)).await;
+            if rollouts.enqueue_if_new(&plan) {
+                rollouts.broadcast(&plan).await;
             }
-        })
+        });
+        answerers.register_series(self, Self::unpack_for_member);
+    }
+
+    async fn unpack_for_member(
+        self: Arc<Self>,
+        Unpack(plan): Unpack,
+        answers: AnswerSender<Unpack>,
+    ) {
+        // A slow asker misses states, and does not hold up the work.
+        let (progress, mut states) = watch::channel(UnpackState::Waiting);
+        states.mark_changed();
+        let forward = async {
+            while states.changed().await.is_ok() {
+                let state = states.borrow_and_update().clone();
+                answers.send(state).await;
+            }
+        };
+        let work = async {
+            // Dropping the sender ends `forward`.
+            let report = move |state| _ = progress.send(state);
+            self.unpacker.unpack(&plan, report).await
+        };
+        let (final_state, ()) = tokio::join!(work, forward);
+        answers.send(final_state).await;
     }
 }

@@ -13,10 +13,10 @@ use std::time::Duration;
 use darter_common::lock::lock;
 use darter_config::RepositoryPolicies;
 use darter_exchange::gossip::Member;
+use darter_exchange::questions::MemberClient;
 use darter_facts::FactStore;
 use darter_facts::fact::Scope;
 use darter_facts::filter::FactFilter;
-use darter_facts::members::MemberClient;
 use darter_tracker::{Digest, NodeId};
 use serde::{Deserialize, Serialize};
 
@@ -24,8 +24,8 @@ use crate::forecast::{Forecaster, LocatedImage, OutageForecast, PullRoutes};
 use crate::holdings::{Holdings, NodeOrSelfSet};
 use crate::image::{CopyDetails, ImageCopy, ImageName, ImageSummary};
 use crate::inventory::Inventory;
-use crate::members::{ImageRequest, request_items};
 use crate::pulled::{self, PulledImage, PulledRepository};
+use crate::questions::{ListCopies, ask_for_list};
 
 /// How long members may take to list their images.
 const LISTING_TIMEOUT: Duration = Duration::from_secs(10);
@@ -226,7 +226,7 @@ impl Lister<'_> {
         let ask = |member: Member| async move {
             add(
                 Some(member.id),
-                request_items::<ImageCopy>(self.members, member, ImageRequest::ListCopies).await?,
+                ask_for_list(self.members, member, &ListCopies).await?,
             );
             Some(member.peer_address)
         };

@@ -125,8 +125,8 @@ async fn listed_blobs(facts: &BTreeMap<Subject, Fact>, content: &NodeBlobs) -> L
 mod tests {
     use darter_common::clock::WallTime;
     use darter_common::sizes::BuiltInLimits;
+    use darter_exchange::questions::MemberClient;
     use darter_facts::fact::Scope;
-    use darter_facts::members::MemberClient;
     use darter_facts::saved;
     use darter_facts::store::FILE;
     use darter_swarm::tags::ManifestType;

@@ -11,12 +11,12 @@ use std::time::Duration;
 
 use darter_common::expiring::Expiring;
 use darter_common::single_flight::SingleFlight;
-use darter_facts::members::MemberClient;
+use darter_exchange::questions::MemberClient;
 use tokio::time::timeout;
 
 use crate::image::{ContentDescriptor, Image, ImageName};
 use crate::inventory::Inventory;
-use crate::members::{ImageRequest, request_image};
+use crate::questions::{FindInCluster, FindLocally};
 use crate::recorded;
 
 /// How long a home waits for the members' replies in a survey.
@@ -107,13 +107,8 @@ impl ImageSearch {
     }
 
     async fn run_survey(&self, name: &ImageName) -> Option<Image> {
-        let ask = |member| {
-            request_image(
-                &self.members,
-                member,
-                ImageRequest::FindLocally(name.clone()),
-            )
-        };
+        let question = &FindLocally(name.clone());
+        let ask = |member| async move { self.members.ask(member, question).await.ok() };
         // A pull of the image usually follows. So the inventory also starts to import the image's
         // runtime blobs into the cache.
         let (on_this_node, on_other_members) = tokio::join!(
@@ -135,15 +130,8 @@ impl ImageSearch {
     async fn query_home(&self, name: &ImageName) -> Option<Option<Image>> {
         // In the ranking, `None` stands for this node.
         let home = (*self.members.ranked_as_home_of(&name.to_string()).first()?)?;
-        timeout(
-            HOME_TIMEOUT,
-            request_image(
-                &self.members,
-                home,
-                ImageRequest::FindInCluster(name.clone()),
-            ),
-        )
-        .await
-        .ok()?
+        let question = FindInCluster(name.clone());
+        let answer = timeout(HOME_TIMEOUT, self.members.ask(home, &question)).await;
+        answer.ok()?.ok()
     }
 }

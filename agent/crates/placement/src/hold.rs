@@ -33,6 +33,7 @@ mod labels;
 mod list;
 mod model;
 mod mounts;
+pub mod question;
 mod record;
 mod resume;
 mod status;

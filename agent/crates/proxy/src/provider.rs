@@ -3,14 +3,16 @@
 
 use std::ops::Range;
 use std::sync::Arc;
+use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use darter_exchange::claims::Claim;
+use darter_exchange::notes::Note;
 use darter_exchange::pull::{
     self, BlobRequest, BlobStream, ClientIdentity, CorruptionEvidence, ImageNames, PullError,
     Pulls, ReadIntent,
 };
-use darter_swarm::wire::Note;
 use darter_tracker::TaskId;
 use darter_upstream::UpstreamRequest;
 
@@ -68,10 +70,14 @@ pub trait BlobProvider: Send + Sync {
     /// use, and is chosen if that avoids downloading the file again. See [`Pulls::choose_task_id`].
     fn choose_task_id(&self, current: TaskId, earlier: TaskId) -> TaskId;
 
-    /// Returns a *note*, a short text that the home of `name` keeps in memory for the cluster, and
-    /// the note's age. If there is a `text`, it replaces the note first. `name` is only a key, and
-    /// need not be the ID of any content. See [`Pulls::read_or_write_note`].
-    async fn read_or_write_note(self: Arc<Self>, name: TaskId, text: Option<Vec<u8>>) -> Note;
+    /// See [`darter_exchange::notes::Notes::read`].
+    async fn read_note(self: Arc<Self>, key: TaskId) -> Option<Note>;
+
+    /// See [`darter_exchange::notes::Notes::write`].
+    async fn write_note(self: Arc<Self>, key: TaskId, text: Option<Vec<u8>>);
+
+    /// See [`darter_exchange::claims::Claims::claim`].
+    async fn claim(&self, job: &str, term: Duration) -> Claim;
 
     /// Returns the map from blobs to the names of their images. See [`Pulls::image_names`].
     fn image_names(&self) -> &ImageNames;
@@ -132,8 +138,16 @@ impl BlobProvider for Pulls {
         Self::choose_task_id(self, current, earlier)
     }
 
-    async fn read_or_write_note(self: Arc<Self>, name: TaskId, text: Option<Vec<u8>>) -> Note {
-        Self::read_or_write_note(&self, name, text).await
+    async fn read_note(self: Arc<Self>, key: TaskId) -> Option<Note> {
+        self.notes.read(key).await
+    }
+
+    async fn write_note(self: Arc<Self>, key: TaskId, text: Option<Vec<u8>>) {
+        self.notes.write(key, text).await;
+    }
+
+    async fn claim(&self, job: &str, term: Duration) -> Claim {
+        self.claims.claim(job, term).await
     }
 
     fn image_names(&self) -> &ImageNames {

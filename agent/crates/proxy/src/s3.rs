@@ -42,7 +42,7 @@ use darter_upstream::{
     FilePart, FileVersion, UpstreamRequest, UpstreamRequestBody, VerbatimHeaders, content_range,
 };
 use futures_util::future::BoxFuture;
-use futures_util::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use http::header::{DATE, IF_MATCH, IF_NONE_MATCH, RANGE};
 use http::{HeaderMap, HeaderValue, Method, Response, StatusCode, Uri};
 use http_body_util::BodyExt as _;
@@ -339,14 +339,8 @@ impl S3Request<'_> {
             return None;
         }
         let note_key = versionless_id(&self.client_request.upstream_request, signer);
-        let no_new_text = None;
-        let (encoded_description, ..) = self
-            .services
-            .blobs
-            .clone()
-            .read_or_write_note(note_key, no_new_text)
-            .await;
-        postcard::from_bytes(&encoded_description).ok()
+        let note = self.services.blobs.clone().read_note(note_key).await?;
+        postcard::from_bytes(&note.text).ok()
     }
 
     /// Returns whether the store responds with 403 to an unsigned request that has the ETag of
@@ -375,8 +369,8 @@ impl S3Request<'_> {
         let text = description.and_then(|object| postcard::to_vec(object).ok());
         let blobs = self.services.blobs.clone();
         let note_key = versionless_id(&self.client_request.upstream_request, signer);
-        let send = blobs.read_or_write_note(note_key, Some(text.unwrap_or_default()));
-        self.state.pending_notes.spawn(send.map(drop));
+        let send = blobs.write_note(note_key, text);
+        self.state.pending_notes.spawn(send);
     }
 
     /// Refuses a range with which the client would resume a response that the agent has aborted

@@ -6,8 +6,8 @@ use std::fmt::Write as _;
 use std::time::Duration;
 
 use darter_common::readable::{ByteSize, abbreviated_list, sanitized, sanitized_and_indented};
+use darter_exchange::reports::{FailedCheck, NodeReport};
 use darter_images::ImageListing;
-use darter_swarm::wire::{FailedCheck, NodeReport};
 use darter_tools::admin_client::AdminArgs;
 use futures_util::future::OptionFuture;
 use tokio::time::timeout;

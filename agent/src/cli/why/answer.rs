@@ -363,11 +363,7 @@ impl<'a> WhyReport<'a> {
     fn describe_no_pulls(&self) -> String {
         let title = &self.title;
         let nodes = &self.view.nodes;
-        // The members in both lists have sent no records: `members_of_earlier_release` do not know
-        // the question, and the `silent` ones have sent no usable reply.
-        let have_all_answered =
-            self.view.members_of_earlier_release.is_empty() && self.view.silent.is_empty();
-        let nobody = if have_all_answered {
+        let nobody = if self.view.silent.is_empty() {
             "No node"
         } else {
             "No node that answered"

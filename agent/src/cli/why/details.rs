@@ -222,12 +222,6 @@ fn advice_without_pulls(report: &WhyReport<'_>) -> Option<String> {
 
 fn missing_node_notes(view: &WhyView) -> Vec<String> {
     let mut notes = Vec::new();
-    if !view.members_of_earlier_release.is_empty() {
-        notes.push(format!(
-            "Not included, because they run an earlier release: {}. Run `darter why` there.",
-            abbreviated_list(&view.members_of_earlier_release)
-        ));
-    }
     if !view.silent.is_empty() {
         notes.push(format!(
             "Not included, for lack of an answer: {}. Run `darter status` there.",

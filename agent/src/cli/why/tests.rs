@@ -172,11 +172,8 @@ fn the_set_up_is_blamed_only_if_nothing_else_explains_the_lack_of_pulls() {
 
 #[test]
 fn the_answer_does_not_speak_for_nodes_that_have_not_answered() {
-    let text = why(
-        IMAGE,
-        json!({"nodes": [{}], "earlier": ["old"], "silent": ["dead"]}),
-    );
-    for expected in ["No node that answered", "release: old", "an answer: dead"] {
+    let text = why(IMAGE, json!({"nodes": [{}], "silent": ["dead"]}));
+    for expected in ["No node that answered", "an answer: dead"] {
         assert!(text.contains(expected), "{text}");
     }
 }

@@ -6,7 +6,7 @@ import { count, host, make, marked, outage, percent, size, write } from "./words
 const CLUSTER = "/api/v1/cluster";
 // The polling interval. It is long, because each poll makes the agent ask every member.
 const POLL_MS = 10_000;
-const STATES = { well: "well", failing: "failing", silent: "does not answer", earlier: "earlier release" };
+const STATES = { well: "well", failing: "failing", silent: "does not answer" };
 
 const summary = document.getElementById("gain");
 const rows = document.querySelector("#cluster tbody");

@@ -4,8 +4,8 @@
 use std::time::SystemTime;
 
 use darter_exchange::pull::DownloadSummary;
+use darter_exchange::reports::FailedCheck;
 use darter_metrics::{Challenge, MissRecord};
-use darter_swarm::wire::FailedCheck;
 use serde::{Deserialize, Serialize};
 
 use super::query::WhyQuery;

@@ -10,6 +10,7 @@
 
 mod damage_log;
 pub(super) mod distrust;
+pub(super) mod notices;
 pub(super) mod wrong_bytes;
 
 use std::collections::BTreeMap;

@@ -12,7 +12,6 @@ use darter_store::{Blob, BlobStatus, Store, StoreError};
 use darter_swarm::identity::{ClusterKeys, NodeKey};
 use darter_swarm::node::SearchProgress;
 use darter_swarm::times;
-use darter_swarm::wire::{Note, OpeningFrame};
 use darter_tracker::{Geometry, NodeId, PieceSizeRule, TaskId};
 use darter_transport::Transport;
 use darter_upstream::Upstream;
@@ -26,10 +25,11 @@ use super::reads::Reads;
 use super::running::RunningPulls;
 use super::successor::Successor;
 use super::task::PullQueue;
+use crate::claims::Claims;
 use crate::gossip::Gossip;
 use crate::gossip::tracker::GossipTracker;
-use crate::members;
 use crate::notes::Notes;
+use crate::questions::{Homes, MemberClient};
 use crate::traces::Traces;
 use crate::traffic::PeerTraffic;
 use crate::vouchers::Vouchers;
@@ -85,8 +85,11 @@ pub struct Pulls {
     pub peer_traffic: PeerTraffic,
     /// A cache of the valid vouchers that this node has received or signed. Uploads use it too.
     pub(crate) vouchers: Arc<Vouchers>,
-    /// The notes whose home is this node (see [`Self::read_or_write_note`]).
-    pub(crate) notes: Notes,
+    /// The cluster's notes.
+    pub notes: Arc<Notes>,
+    /// The cluster's claims on jobs.
+    pub claims: Arc<Claims>,
+    pub(super) members: MemberClient,
 }
 
 impl Pulls {
@@ -95,6 +98,12 @@ impl Pulls {
     /// were read in parts.
     #[must_use]
     pub fn new(context: PullContext) -> Arc<Self> {
+        let roster = context.gossip.as_ref().map(|gossip| gossip.roster());
+        let members = MemberClient::new(context.transport.clone().zip(roster));
+        let homes = Homes {
+            tracker: context.tracker.clone(),
+            members: members.clone(),
+        };
         Arc::new(Self {
             running: RunningPulls::default(),
             integrity: Integrity::load(context.store.path()),
@@ -107,7 +116,9 @@ impl Pulls {
                 context.keys.clone(),
                 context.node_key.clone(),
             )),
-            notes: Notes::new(),
+            notes: Arc::new(Notes::new(homes.clone())),
+            claims: Arc::new(Claims::new(homes)),
+            members,
             context,
         })
     }
@@ -229,28 +240,5 @@ impl Pulls {
         let prefers_earlier =
             self.is_cached_or_announced(&earlier) && self.find_complete(&current).is_none();
         if prefers_earlier { earlier } else { current }
-    }
-
-    /// Returns the text and the age of the note `name`. A *note* is a short text that one member
-    /// stores for other members to read. `name` is only a key that selects the home which keeps the
-    /// note, and need not be the ID of any content. If `text` is given, it first replaces the
-    /// note's text. The returned text is empty if there is no note, or if the home does not reply
-    /// within `times::SILENCE`.
-    pub async fn read_or_write_note(&self, name: TaskId, text: Option<Vec<u8>>) -> Note {
-        let context = &self.context;
-        let home_and_gossip = context.tracker.home(&name).zip(context.gossip.as_ref());
-        let remote_home = home_and_gossip
-            .and_then(|(id, gossip)| gossip.current_roster().other_members.get(&id).copied());
-        let Some((transport, home)) = context.transport.as_ref().zip(remote_home) else {
-            // This node is the home, or has no peers.
-            return self.notes.read_or_write(name, text);
-        };
-        let request = members::ask(
-            transport,
-            home,
-            OpeningFrame::Note(name, text),
-            times::SILENCE,
-        );
-        request.await.into_reply().unwrap_or_default()
     }
 }

@@ -12,13 +12,13 @@ use std::io;
 use std::sync::OnceLock;
 
 use darter_swarm::times;
-use darter_swarm::wire::DamageNotice;
 use darter_tracker::TaskId;
 use futures_util::future::BoxFuture;
 use tokio::net::UnixStream;
 
 use self::wire::Request;
 use super::error::PullError;
+use super::integrity::notices::DamageNotice;
 use super::request::BlobStream;
 use super::task_read::{Delivered, TaskRead};
 

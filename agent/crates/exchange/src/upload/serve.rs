@@ -1,13 +1,12 @@
 //! Accepts the streams that peers open, and serves each in its own tokio task.
 
+use std::future::ready;
 use std::sync::Arc;
 use std::time::Duration;
 
 use darter_swarm::times;
 use darter_swarm::upload::TurnTicket;
-use darter_swarm::wire::{
-    CommandReply, HoldQuery, HoldReport, NodeReport, Offer, OpeningFrame, SessionFrame,
-};
+use darter_swarm::wire::{Offer, OpeningFrame, SessionFrame};
 use darter_tracker::NodeId;
 use darter_transport::{IncomingStream, NetError, PeerStream, Transport};
 use futures_util::future::BoxFuture;
@@ -17,42 +16,15 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use super::requests::{PeerRequest, PeerRequests};
-use crate::member_names::MemberNames;
-use crate::pull::Pulls;
-use crate::{command, members};
+use crate::command;
+use crate::member_names::{GetMemberName, MemberNames};
+use crate::pull::{Pulls, register_damage_answerers};
+use crate::questions::Answerers;
 
 /// The limit on the streams that are served at a time. Further streams wait in the transport. The
 /// limit can be high, because a stream costs only a few kilobytes. The much larger buffers for
 /// pieces have a separate limit.
 const STREAMS_MAX: usize = 4096;
-
-/// Serves a peer's stream that began with [`OpeningFrame::Images`]. Such streams carry the requests
-/// of the crates `images` and `facts`.
-pub type ServeImages =
-    Box<dyn Fn(NodeId, PeerStream) -> BoxFuture<'static, Result<(), NetError>> + Send + Sync>;
-
-/// Returns the response to [`OpeningFrame::RequestNodeReport`].
-pub type BuildNodeReport = Box<dyn Fn() -> NodeReport + Send + Sync>;
-
-/// Returns the response to [`OpeningFrame::Hold`]: this node's progress with the given entries of
-/// the `hold` list.
-pub type ReportHold = Box<dyn Fn(Vec<HoldQuery>) -> BoxFuture<'static, HoldReport> + Send + Sync>;
-
-/// Returns the response to [`OpeningFrame::Why`]. It takes the name of an image, a file or a model,
-/// and returns what this node has recorded about it, as JSON for `darter why`.
-pub type AnswerWhy = Box<dyn Fn(String) -> BoxFuture<'static, String> + Send + Sync>;
-
-/// The functions that answer the requests which concern other parts of the agent.
-pub struct Responders {
-    /// Serves [`OpeningFrame::Images`].
-    pub images: ServeImages,
-    /// Answers [`OpeningFrame::RequestNodeReport`].
-    pub report: BuildNodeReport,
-    /// Answers [`OpeningFrame::Hold`].
-    pub hold: ReportHold,
-    /// Answers [`OpeningFrame::Why`].
-    pub why: AnswerWhy,
-}
 
 /// Serves all streams that peers open, including those that upload nothing.
 pub struct PeerStreamServer {
@@ -62,25 +34,31 @@ pub struct PeerStreamServer {
     /// Tracks the uploads that are sending or waiting to send, so that a shutdown can wait for
     /// them.
     pub(super) active_uploads: TaskTracker,
-    member_names: Arc<MemberNames>,
-    responders: Responders,
+    answerers: Answerers,
 }
 
 impl PeerStreamServer {
-    /// Creates the server. It accepts no stream until `run` is called.
+    /// Creates the server. It accepts no stream until `run` is called. `answerers` has those of
+    /// the other crates, and gets this crate's here.
     #[must_use]
     pub fn new(
         pulls: Arc<Pulls>,
         node_queue: PeerRequests,
         member_names: Arc<MemberNames>,
-        responders: Responders,
+        mut answerers: Answerers,
     ) -> Arc<Self> {
+        answerers.register(&member_names, |names, _, GetMemberName| {
+            ready(names.own_name_and_zone())
+        });
+        pulls.notes.register_answerers(&mut answerers);
+        pulls.claims.register_answerers(&mut answerers);
+        command::register_answerers(&pulls, &mut answerers);
+        register_damage_answerers(&pulls, &mut answerers);
         Arc::new(Self {
             pulls,
             node_queue,
             active_uploads: TaskTracker::new(),
-            member_names,
-            responders,
+            answerers,
         })
     }
 
@@ -149,49 +127,12 @@ impl PeerStreamServer {
                     .await
             }
             OpeningFrame::Session(offer) => self.serve_session(peer, offer, stream).await,
-            OpeningFrame::Command(command) => {
-                tracing::info!(
-                    %peer,
-                    ?command,
-                    "received an operator's command from another member"
-                );
-                let work = command::execute(command, &self.pulls);
-                members::respond_with_keepalive(&mut stream, CommandReply::Working, work).await
-            }
             // `members` are further members to which this node passes the search on.
             OpeningFrame::Search { task, members } => {
                 let search = &self.pulls.context.tracker.search;
                 search.serve(task, members, stream).await
             }
-            OpeningFrame::RequestMemberName => {
-                stream
-                    .send_last(&self.member_names.own_name_and_zone())
-                    .await
-            }
-            OpeningFrame::RequestNodeReport => stream.send_last(&(self.responders.report)()).await,
-            // A note is a short text that members store under a `key`. This node is the home of
-            // that key. If there is a `new_text`, it replaces the note, and an empty one deletes
-            // it. The reply has the resulting note.
-            OpeningFrame::Note(key, new_text) => {
-                stream
-                    .send_last(&self.pulls.notes.read_or_write(key, new_text))
-                    .await
-            }
-            OpeningFrame::Hold(queries) => {
-                stream
-                    .send_last(&(self.responders.hold)(queries).await)
-                    .await
-            }
-            OpeningFrame::Why(name) => stream.send_last(&(self.responders.why)(name).await).await,
-            OpeningFrame::Images => (self.responders.images)(peer, stream).await,
-            // There are three kinds of notice. One reports that clients may have got wrong bytes.
-            // One asks whether such a report forbids a client to resume its download. The third
-            // names pieces that differ from the upstream's bytes, so that this node discards a
-            // wrong copy.
-            OpeningFrame::WrongBytesNotice(notice) => {
-                let reply = crate::pull::handle_damage_notice(&self.pulls, &notice).await;
-                stream.send_last(&reply).await
-            }
+            OpeningFrame::Question(question) => self.answerers.answer(peer, question, stream).await,
             // `stored_piece_count` is the number of the task's pieces that the peer has.
             OpeningFrame::RequestTurn {
                 task,

@@ -12,14 +12,14 @@ use std::time::Duration;
 use darter_common::clock::WallTime;
 use darter_common::lock::lock;
 use darter_exchange::gossip::Member;
-use darter_transport::{NetError, PeerStream};
+use darter_exchange::questions::MemberClient;
 
 use super::FactStore;
 use super::exchange::MESSAGE_FACTS_MAX;
 use super::table::FactTable;
 use crate::fact::{Facts, Scope, SentFacts};
 use crate::filter::FactFilter;
-use crate::members::{MemberClient, MemberRequest};
+use crate::questions::{SelectFacts, SelectedFacts};
 
 /// How long this node waits for the members' facts. Facts that have not arrived by then are missing
 /// from the result.
@@ -70,18 +70,15 @@ impl FactStore {
         filter: &FactFilter,
         add: impl Fn(Scope, Facts),
     ) -> Option<()> {
-        let request = MemberRequest::SelectFacts(filter.clone());
+        let question = SelectFacts(filter.clone());
         let asked_at = WallTime::now();
-        let mut stream = self.exchange.members.send(member, request).await?;
+        let members = &self.exchange.members;
+        let mut answers = members.ask_for_series(member, &question).await.ok()?;
         // All frames of this reply carry the same send time, by the member's clock. Later frames
         // may be delayed behind earlier ones, so only the arrival of the first frame shows the
         // offset between that clock and this node's.
         let mut first_arrived_at = None;
-        while let Some((scope, facts)) = stream
-            .receive::<Option<(Scope, SentFacts)>>()
-            .await
-            .ok()??
-        {
+        while let Some(SelectedFacts { scope, facts }) = answers.next().await.ok()? {
             let first_arrived_at = *first_arrived_at.get_or_insert_with(WallTime::now);
             let clock_offset = facts.sender_clock_offset(asked_at, first_arrived_at);
             add(
@@ -92,21 +89,15 @@ impl FactStore {
         Some(())
     }
 
-    /// Replies to [`MemberRequest::SelectFacts`]. Each frame has facts of one scope, and a frame
-    /// with `None` ends the reply.
-    pub async fn send_selected(
-        &self,
-        mut stream: PeerStream,
-        filter: &FactFilter,
-    ) -> Result<(), NetError> {
+    /// Returns the answers to [`SelectFacts`].
+    pub(super) fn select_to_send(&self, filter: &FactFilter) -> Vec<SelectedFacts> {
         let selected = self.select(filter);
         let sent_at = WallTime::now();
-        for (scope, facts) in selected {
-            stream
-                .send(&Some((scope, SentFacts::new(facts, sent_at))))
-                .await?;
-        }
-        stream.send_last(&None::<()>).await
+        let answer = |(scope, facts)| SelectedFacts {
+            scope,
+            facts: SentFacts::new(facts, sent_at),
+        };
+        selected.into_iter().map(answer).collect()
     }
 
     /// Returns this node's facts that pass the filter, in groups that fit into a frame. The scopes

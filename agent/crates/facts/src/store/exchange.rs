@@ -20,6 +20,7 @@ use std::time::Duration;
 use darter_common::clock::WallTime;
 use darter_common::lock::lock;
 use darter_exchange::gossip::{Member, Roster};
+use darter_exchange::questions::MemberClient;
 use darter_tracker::{Digest, NodeId};
 use futures_util::future::join_all;
 use lru::LruCache;
@@ -29,7 +30,6 @@ use tokio::time::{Instant, timeout};
 use super::table::{FactTable, TEXT_BYTES_MAX, text_bytes};
 use crate::fact::{CLOCK_TOLERANCE, ClockOffset, Scope, SentFacts, Subject};
 use crate::fact::{Fact, FactPurpose, FactReply, FactRequest, Facts, Grantee};
-use crate::members::MemberClient;
 
 /// The most facts in one message. The limit makes a message fit into one frame of a stream between
 /// members.
@@ -418,7 +418,7 @@ impl FactExchange {
                 .roster()
                 .map_or(0, |roster| roster.other_members.len()),
         };
-        let reply = self.members.exchange_facts(member, request).await?;
+        let reply = self.members.ask_with(member, request).await.ok()?;
         let offset = reply.facts.sender_clock_offset(asked_at, WallTime::now());
         Some((reply.facts, offset))
     }

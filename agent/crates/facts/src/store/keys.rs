@@ -23,14 +23,15 @@ use aws_lc_rs::aead::{AES_256_GCM, Aad, NONCE_LEN, Nonce, RandomizedNonceKey};
 use darter_common::clock::WallTime;
 use darter_config::Redacted;
 use darter_exchange::gossip::{Member, Roster};
+use darter_exchange::questions::MemberClient;
 use darter_store::SavedFile;
 use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
 use crate::fact::{DatedCredentialsKey, credentials_key};
-use crate::members::{MemberClient, MemberRequest};
+use crate::questions::LearnKeys;
 use crate::saved;
 
 const FILE: SavedFile = SavedFile {
@@ -48,7 +49,7 @@ const CREDENTIALS_KEYS_MAX: usize = 13;
 /// member sends its followers the credentials keys of former secrets.
 const FOLLOWER_COUNT: usize = 4;
 
-/// How long a follower has to acknowledge the keys, and the delay before they are sent again.
+/// The delay before unacknowledged keys are sent again.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A nonce and a ciphertext.
@@ -193,6 +194,7 @@ impl KeysOutlastingRotation {
 
 /// Sends `keys` to each follower until it has acknowledged them. Never returns.
 async fn inform_followers(members: &MemberClient, keys: Vec<DatedCredentialsKey>) {
+    let question = &LearnKeys(keys);
     let mut informed = BTreeSet::new();
     loop {
         let current_followers = members
@@ -202,15 +204,9 @@ async fn inform_followers(members: &MemberClient, keys: Vec<DatedCredentialsKey>
         informed.retain(|id| current_followers.iter().any(|member| member.id == *id));
         let mut uninformed = current_followers.clone();
         uninformed.retain(|member| !informed.contains(&member.id));
-        let requests = uninformed.into_iter().map(|member| {
-            //  Either answer, yes or no, counts as an acknowledgement.
-            let reply = members.ask_yes_or_no(member, MemberRequest::CredentialsKeys(keys.clone()));
-            async move {
-                timeout(RETRY_INTERVAL, reply)
-                    .await
-                    .ok()?
-                    .map(|_| member.id)
-            }
+        let requests = uninformed.into_iter().map(|member| async move {
+            members.ask(member, question).await.ok()?;
+            Some(member.id)
         });
         informed.extend(join_all(requests).await.into_iter().flatten());
         tokio::select! {

@@ -14,8 +14,8 @@ use std::time::Duration;
 use darter_common::lock::lock;
 use darter_common::readable::abbreviated_list;
 use darter_config::RepositoryPolicies;
+use darter_exchange::questions::MemberClient;
 use darter_facts::FactStore;
-use darter_facts::members::MemberClient;
 use tokio::time::{Instant, sleep};
 
 use super::{Forecaster, LocatedImage, OfflineReadinessGap, PullRoutes};

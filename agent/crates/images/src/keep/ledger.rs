@@ -18,7 +18,7 @@ use darter_store::SavedFile;
 use darter_tracker::{Digest, TaskId};
 
 use crate::image::{CONTENTS_MAX, Image, ImageName, KeepOrder};
-use crate::members::KeepReply;
+use crate::questions::KeepReply;
 
 const FILE: SavedFile = SavedFile {
     name: "kept",

@@ -13,8 +13,8 @@ use std::time::Duration;
 use darter_common::expiring::Expiring;
 use darter_common::image::Manifest;
 use darter_config::RepositoryPolicies;
+use darter_exchange::questions::MemberClient;
 use darter_facts::fact::Scope;
-use darter_facts::members::MemberClient;
 use darter_swarm::tags::{ManifestInfo, ManifestType};
 use darter_tracker::{Digest, TaskId};
 use futures_util::{StreamExt as _, stream};
@@ -26,8 +26,8 @@ use super::log_skipped;
 use crate::image::{ContentDescriptor, ImageName};
 use crate::inventory::Inventory;
 use crate::manifest::{ImageManifest, media_type};
-use crate::members::ImageRequest;
 use crate::plan::{PlanError, UnpackPlan};
+use crate::questions::{BroadcastRollout, RolloutBegun};
 
 /// A manifest counts as new for this long after containerd has stored it. An image is announced
 /// only once in this time.
@@ -184,10 +184,9 @@ impl Rollouts {
             .ranked_as_home_of(plan.name.qualified_repository())
             .first()
         {
-            let reply = self
-                .members
-                .ask_yes_or_no(home, ImageRequest::BroadcastRollout(plan.clone()));
-            if timeout(ANNOUNCE_TIMEOUT, reply).await == Ok(Some(true)) {
+            let question = BroadcastRollout(plan.clone());
+            let answer = timeout(ANNOUNCE_TIMEOUT, self.members.ask(home, &question)).await;
+            if let Ok(Ok(true)) = answer {
                 return;
             }
         }
@@ -214,10 +213,8 @@ impl Rollouts {
 
     /// Tells all members about an image, so that they can unpack it ahead of their own pulls.
     pub(crate) async fn broadcast(&self, plan: &UnpackPlan) {
-        let tell = |member| {
-            self.members
-                .ask_yes_or_no(member, ImageRequest::RolloutBegun(plan.clone()))
-        };
+        let question = &RolloutBegun(plan.clone());
+        let tell = |member| async move { self.members.ask(member, question).await.ok() };
         self.members.query_all(BROADCAST_TIMEOUT, tell).await;
     }
 

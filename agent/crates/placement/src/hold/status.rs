@@ -16,14 +16,16 @@ use darter_common::lock::lock;
 use darter_common::readable::abbreviated_list;
 use darter_config::hold::{ENTRIES_MAX, HoldEntry, HoldSource};
 use darter_config::{Config, Problems};
+use darter_exchange::command::MatchLabels;
+use darter_exchange::questions::Answerers;
 use darter_metrics::Metrics;
 use darter_swarm::hash::add_field;
-use darter_swarm::wire::{HoldQuery, HoldReport, HoldState};
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
 use super::disk::FolderSpace;
 use super::labels::NodeLabels;
+use super::question::{HoldQuery, HoldReport, HoldState, ReportHold};
 use crate::preheat::client::PreheatProgress;
 
 /// The length limit for the reason of a failure, so that the reasons of all entries fit into one
@@ -254,6 +256,17 @@ impl HoldStatus {
             name: self.node_name.clone(),
             states,
         }
+    }
+
+    /// Has this node tell other members its states and whether it has certain labels.
+    pub fn register_answerers(self: &Arc<Self>, answerers: &mut Answerers) {
+        answerers.register(self, |status, _, ReportHold(queries)| async move {
+            status.report(&queries).await
+        });
+        answerers.register(self, |status, _, MatchLabels(selector)| async move {
+            let selector: LabelSelector = selector.parse().ok()?;
+            status.labels.is_node_selected(&selector).await.ok()
+        });
     }
 
     /// Returns this node's state for one entry. The query carries the entry's selector, because

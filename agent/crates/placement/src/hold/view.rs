@@ -10,12 +10,11 @@ use darter_common::readable::{ByteSize, abbreviated_list, sanitized};
 use darter_common::url::redact;
 use darter_config::hold::{HoldEntry, HoldSource};
 use darter_exchange::command::Commander;
-use darter_exchange::members::MemberResponse;
-use darter_swarm::wire::{HoldQuery, HoldState};
 use darter_tracker::Role;
 use futures_util::future::OptionFuture;
 use serde::{Deserialize, Serialize};
 
+use super::question::{HoldQuery, HoldState, ReportHold};
 use super::status::{HoldStatus, entry_id};
 
 /// The line for an agent that has not applied the newest list of entries yet.
@@ -172,21 +171,21 @@ pub async fn collect_entry_views(
     let entries = local_status.entries();
     let queries = Vec::from_iter(entries.iter().map(query));
     let commander = commander.filter(|_| !queries.is_empty());
-    let ask_peers = OptionFuture::from(commander.map(|commander| commander.query_hold(&queries)));
+    let question = ReportHold(queries.clone());
+    let ask_peers =
+        OptionFuture::from(commander.map(|commander| commander.members.ask_all(&question)));
     let (local_report, peer_responses) = tokio::join!(local_status.report(&queries), ask_peers);
     // Each node's name, and its states in the order of `entries`.
     let mut nodes = vec![(local_report.name, local_report.states)];
     let peer_responses = peer_responses.into_iter().flatten();
     // No entry selects a seed, so a seed is not counted even if it does not reply.
     for (member, response) in peer_responses.filter(|(member, _)| member.role != Role::Seed) {
-        let without_report = |reason: &str| {
-            let states = vec![HoldState::Failed(reason.to_owned()); queries.len()];
-            (member.peer_address.to_string(), states)
-        };
         nodes.push(match response {
-            MemberResponse::Replied(report) => (report.name, report.states),
-            MemberResponse::Unsupported => without_report("an earlier release runs there"),
-            MemberResponse::NoResponse => without_report("no answer"),
+            Some(report) => (report.name, report.states),
+            None => {
+                let states = vec![HoldState::Failed("no answer".to_owned()); queries.len()];
+                (member.peer_address.to_string(), states)
+            }
         });
     }
     let view = |(index, entry): (usize, &HoldEntry)| {

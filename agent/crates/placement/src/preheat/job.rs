@@ -515,30 +515,11 @@ impl PreheatJob {
 
 /// Describes the members that failed, with advice.
 fn describe_failures(report: &CommandReport) -> String {
-    // `report.unsupported` lists the failed members whose release cannot carry out the command.
-    let retryable: Vec<_> = report
-        .failed
-        .iter()
-        .filter(|member| !report.unsupported.contains(member))
-        .collect();
-    let retryable_message = (!retryable.is_empty()).then(|| {
-        format!(
-            "not on {}: ask again to retry those nodes",
-            abbreviated_list(retryable)
-        )
-    });
-    let outdated_message = (!report.unsupported.is_empty()).then(|| {
-        let members = abbreviated_list(&report.unsupported);
-        format!(
-            "not on {members}: an earlier release runs there, which does not support this preheat \
-             and fetches the content on the first pull"
-        )
-    });
-    retryable_message
-        .into_iter()
-        .chain(outdated_message)
-        .collect::<Vec<_>>()
-        .join("; ")
+    if report.failed.is_empty() {
+        return String::new();
+    }
+    let members = abbreviated_list(&report.failed);
+    format!("not on {members}: ask again to retry those nodes")
 }
 
 /// Derives a preheat's ID from its `id_without_headers` and from the request's headers. Requests
@@ -591,30 +572,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn retryable_and_outdated_members_are_reported_separately() {
-        let member = |last_octet: u8| std::net::SocketAddr::from(([10, 0, 0, last_octet], 1));
-        let describe = |failed: &[u8], outdated: &[u8]| {
-            let members = |last_octets: &[u8]| last_octets.iter().copied().map(member).collect();
-            describe_failures(&CommandReport {
-                failed: members(failed),
-                unsupported: members(outdated),
-                ..CommandReport::default()
-            })
+    fn failed_members_are_named_with_advice() {
+        let report = CommandReport {
+            failed: vec![([10, 0, 0, 1], 1).into()],
+            ..CommandReport::default()
         };
         assert_eq!(
-            describe(&[1], &[]),
+            describe_failures(&report),
             "not on 10.0.0.1:1: ask again to retry those nodes"
-        );
-        let both = describe(&[1, 2], &[2]);
-        let only_outdated = describe(&[2], &[2]);
-        assert!(
-            both.starts_with("not on 10.0.0.1:1: ask again") && both.ends_with(&only_outdated),
-            "{both}"
-        );
-        assert!(
-            only_outdated.starts_with("not on 10.0.0.2:1: an earlier release")
-                && !only_outdated.contains("ask again"),
-            "{only_outdated}"
         );
     }
 }

@@ -41,12 +41,7 @@ pub(super) async fn tell_to_fetch(
                 .iter()
                 .find(|successor| successor.gossip_address == member.gossip_address)
             {
-                // A member whose darter version lacks the command is in `unsupported` and in
-                // `failed`.
                 report.failed.retain(|peer| *peer != member.peer_address);
-                report
-                    .unsupported
-                    .retain(|peer| *peer != member.peer_address);
                 *member = *successor;
             }
         }
@@ -55,7 +50,6 @@ pub(super) async fn tell_to_fetch(
             .await;
         report.done_count += successors_report.done_count;
         report.failed.extend(successors_report.failed);
-        report.unsupported.extend(successors_report.unsupported);
     }
     report
 }

@@ -125,7 +125,7 @@ pub(super) async fn confirm_read_access(
     if granted_at >= started_at {
         let encoded_age = postcard::to_vec(&granted_at.elapsed()).ok();
         let blobs = services.blobs.clone();
-        let write_note = blobs.read_or_write_note(name::all_versions_key(request), encoded_age);
+        let write_note = blobs.write_note(name::all_versions_key(request), encoded_age);
         // The client waits for the write, so that the next node to check this URL finds the note.
         // The wait is limited, because a dead home must not hold up this client.
         let write_note = tokio::spawn(write_note.in_current_span());
@@ -140,12 +140,10 @@ pub(super) async fn confirm_read_access(
 async fn read_note(services: &Services, request: &UpstreamRequest) -> Option<Instant> {
     let blobs = services.blobs.clone();
     let asked_at = Instant::now();
-    let new_text = None;
-    let (text, note_age) = blobs
-        .read_or_write_note(name::all_versions_key(request), new_text)
-        .await;
-    // A missing note is empty, and so does not decode.
-    let grant_age = note_age.checked_add(postcard::from_bytes(&text).ok()?)?;
+    let note = blobs.read_note(name::all_versions_key(request)).await?;
+    let grant_age = note
+        .age
+        .checked_add(postcard::from_bytes(&note.text).ok()?)?;
     asked_at
         .checked_sub(grant_age)
         .filter(|_| grant_age < GRANT_TTL)

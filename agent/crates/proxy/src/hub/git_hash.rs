@@ -95,11 +95,10 @@ impl GitHash {
                     return Some(());
                 }
                 // The task's note has the hash of the bytes that the hub has repeated.
-                let new_text = None;
-                let (repeated, _age) = blobs().read_or_write_note(task, new_text).await;
+                let repeated = blobs().read_note(task).await;
                 let request = &content.upstream_request;
                 let is_download = true;
-                if repeated == cached.as_bytes()
+                if repeated.is_some_and(|note| note.text == cached.as_bytes())
                     && ends::compare(services, request, task, length, is_download).await
                         == Comparison::Current(task)
                 {
@@ -107,7 +106,7 @@ impl GitHash {
                 }
                 let fresh = self.hash_at_hub(&services.upstream, request);
                 if fresh.await? == cached {
-                    blobs().read_or_write_note(task, Some(cached.into())).await;
+                    blobs().write_note(task, Some(cached.into())).await;
                     return Some(());
                 }
                 let evidence = CorruptionEvidence::cached_file_is_wrong(length);

@@ -54,17 +54,14 @@ pub(super) fn spawn_missing_blob_downloads(
         Some((item, whole_blob))
     };
     let items_and_requests: Vec<_> = manifest.blobs.iter().filter_map(item_and_request).collect();
-    // Only the node that claims this job fetches the blobs. A tag's homes remember which digest it
-    // resolves to. `ClusterJob` uses that as a lock: it claims the job by storing a resolution for
-    // the made-up tag `(complete) DIGEST`.
-    let tag_homes = request.state.tags.homes.clone();
+    // Only the node that claims this job fetches the blobs.
     let blob_service = request.services.blobs.clone();
     let authorizer = request.services.authorizer.clone();
     let repository = request.repository.clone();
     let job = ClusterJob::new(
-        tag_homes,
+        blob_service.clone(),
         &request.repository,
-        &format!("(complete) {digest}"),
+        &format!("complete {digest}"),
     );
     // `spawn` drops the job if `MISSING_BLOB_DOWNLOADS_MAX` jobs are running on this node.
     request.state.missing_blob_downloads.spawn(async move {

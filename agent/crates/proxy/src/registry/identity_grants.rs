@@ -50,9 +50,7 @@ const WITNESS_DELAYS_MS: [u64; 6] = [0, 250, 750, 2000, 6000, 20_000];
 /// Starts a check of the identity's access to a manifest that a client on this node has just got
 /// with credentials.
 pub(super) fn check_after_pull(request: &RegistryRequest<'_>, manifest: Digest) {
-    // A `ClusterJob` poses as an image tag, because a tag's home already lets only one member at a
-    // time ask the registry. The parenthesis keeps the job's name distinct from all real tags.
-    let job_name = format!("(node identity) {manifest}");
+    let job_name = format!("node identity {manifest}");
     let recently_started = &request.state.started_identity_checks;
     if let Some(check) = IdentityCheck::new(request, &job_name, Some(manifest))
         && recently_started.insert_if_absent((request.repository.clone(), manifest))
@@ -67,7 +65,7 @@ pub(super) fn check_after_pull(request: &RegistryRequest<'_>, manifest: Digest) 
 /// node. If that client is the kubelet, the node's role may have lost its permission. The check is
 /// left out unless the identity has a grant to lose.
 pub(super) fn check_after_refusal(request: &RegistryRequest<'_>) {
-    let job_name = "(node identity)";
+    let job_name = "node identity";
     let manifest = None;
     if let Some(check) = IdentityCheck::new(request, job_name, manifest) {
         let work = async move {
@@ -169,8 +167,6 @@ impl IdentityCheck {
         let mut bare_request = UpstreamRequest::new(client_request.url().clone(), HeaderMap::new());
         bare_request.auth.certificate = client_request.upstream_request.auth.certificate;
         bare_request.namespace = client_request.upstream_request.namespace.clone();
-        // The job poses as an image tag, so it is claimed at that tag's homes.
-        let tag_homes = request.state.tags.homes.clone();
         Some(Self {
             authorizer: request.services.authorizer.clone(),
             identity,
@@ -178,7 +174,11 @@ impl IdentityCheck {
             // `bare_request` has no headers to remove, so this only adds the agent's own headers.
             request: with_only_credentials(bare_request),
             manifest,
-            job: ClusterJob::new(tag_homes, &request.repository, job_name),
+            job: ClusterJob::new(
+                request.services.blobs.clone(),
+                &request.repository,
+                job_name,
+            ),
         })
     }
 

@@ -38,7 +38,6 @@ use tokio::time::sleep;
 
 use super::cluster_job::ClusterJob;
 use super::request::RegistryRequest;
-use super::tags::TagHomes;
 use super::withdraw::with_only_credentials;
 use crate::authorize::{AccessResult, Authorizer, Repository, RepositoryItem};
 use crate::provider::BlobProvider;
@@ -86,7 +85,6 @@ pub(super) fn prove_skipped_layers(request: &RegistryRequest<'_>, manifest: Mani
         images,
         authorizer: services.authorizer.clone(),
         blobs: services.blobs.clone(),
-        homes: request.state.tags.homes.clone(),
         attempted: request.state.attempted_proofs.clone(),
         scope: request.repository.fact_scope(),
         is_registry_trusted: client_request.is_upstream_trusted,
@@ -113,9 +111,6 @@ struct Prover {
     images: Arc<Images>,
     authorizer: Arc<Authorizer>,
     blobs: Arc<dyn BlobProvider>,
-    /// The homes through which a [`ClusterJob`] chooses one node for each attempt. It does so by
-    /// resolving a made-up tag.
-    homes: Arc<dyn TagHomes>,
     /// The blobs whose proof this node has begun to get within the last hour. A blob is removed if
     /// its retries run out.
     attempted: Arc<Expiring<(Repository, Digest)>>,
@@ -200,8 +195,8 @@ impl Prover {
         {
             return;
         }
-        let job_name = format!("(skipped) {}", blob.digest);
-        let job = ClusterJob::new(self.homes.clone(), &self.repository, &job_name);
+        let job_name = format!("skipped {}", blob.digest);
+        let job = ClusterJob::new(self.blobs.clone(), &self.repository, &job_name);
         if !job.try_claim(TRUSTED_DOWNLOAD_CLAIM_TTL).await {
             return;
         }
@@ -314,8 +309,8 @@ impl Prover {
         } else {
             "remote"
         };
-        let job_name = format!("(possession) {place} {}", blob.digest);
-        let job = ClusterJob::new(self.homes.clone(), &self.repository, &job_name);
+        let job_name = format!("possession {place} {}", blob.digest);
+        let job = ClusterJob::new(self.blobs.clone(), &self.repository, &job_name);
         if !job.try_claim(ATTEMPT_CLAIM_TTL).await {
             return Attempt::Retry;
         }

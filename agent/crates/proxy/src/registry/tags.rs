@@ -63,10 +63,8 @@ pub(crate) struct TagResolver {
     pub(crate) in_flight: SingleFlight<(TagId, AcceptHash), SharedLookup>,
 }
 
-/// A question to a tag's home. Two modules reuse it with another text in the tag's place. `lookup`
-/// uses a manifest's digest, to share the grants for that manifest between members for the time
-/// that the setting `manifest_ttl` gives. `cluster_job` uses the name of a background job that only
-/// one member should do, to learn whether another member has begun it.
+/// A question to a tag's home. `lookup` also puts a manifest's digest in the tag's place, to share
+/// the grants for that manifest between members for the time that the setting `manifest_ttl` gives.
 #[derive(Clone, Copy)]
 pub(crate) struct TagQuery {
     pub(crate) tag: TagId,

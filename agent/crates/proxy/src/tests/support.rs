@@ -11,11 +11,12 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use darter_common::sizes::BuiltInLimits;
 use darter_config::{HostNames, WhenRegistryDown};
+use darter_exchange::claims::Claim;
+use darter_exchange::notes::Note;
 use darter_exchange::pull::{
     BlobRequest, BlobStream, ClientIdentity, CorruptionEvidence, ImageNames, PullError, ReadIntent,
 };
 use darter_metrics::Metrics;
-use darter_swarm::wire::Note;
 use darter_testing::{self as testing, ScriptedReply, ScriptedServer, SeenRequest, reply};
 use darter_tracker::{Digest, TaskId};
 use darter_upstream::dial::proxies::Proxies;
@@ -428,8 +429,14 @@ impl BlobProvider for TestBlobs {
         task
     }
 
-    async fn read_or_write_note(self: Arc<Self>, _: TaskId, _: Option<Vec<u8>>) -> Note {
-        Note::default()
+    async fn read_note(self: Arc<Self>, _: TaskId) -> Option<Note> {
+        None
+    }
+
+    async fn write_note(self: Arc<Self>, _: TaskId, _: Option<Vec<u8>>) {}
+
+    async fn claim(&self, _: &str, _: Duration) -> Claim {
+        Claim::Granted
     }
 
     fn image_names(&self) -> &ImageNames {

@@ -12,13 +12,13 @@
 use std::collections::BTreeMap;
 use std::future::ready;
 use std::ops::Range;
+use std::sync::Arc;
 use std::time::Duration;
 
 use darter_common::clock;
 use darter_common::sizes::BuiltInLimits;
 use darter_store::Blob;
 use darter_swarm::node::SearchProgress;
-use darter_swarm::wire::{DamageNotice, OpeningFrame};
 use darter_swarm::{rendezvous, times};
 use darter_tracker::{Bitmap, Geometry, NodeId, PieceDigest, PieceIndex, TaskId};
 use futures_util::StreamExt as _;
@@ -26,16 +26,17 @@ use futures_util::future::join_all;
 use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 
-use crate::members::{self, MemberResponse};
+use super::notices::{DamageNotice, IsResumeRefused, WrongBytesServed, WrongPieces};
+use crate::members;
 use crate::pull::error::PullError;
 use crate::pull::parts::whole_or_part_tasks;
 use crate::pull::plan::Resumption;
 use crate::pull::pulls::Pulls;
 use crate::pull::request::ReadIntent;
+use crate::questions::{Answerers, Question};
 
-/// The limit on the pieces in one [`DamageNotice`], the message that tells a member of wrong bytes.
-/// A `WrongPieces` notice identifies a wrong copy by a sample of its pieces, each of which may be
-/// right in itself.
+/// The limit on the pieces in one [`WrongPieces`], which identifies a wrong copy by a sample of
+/// its pieces. Each of them may be right in itself.
 const NOTICE_PIECES_MAX: usize = 64;
 
 /// The `member_count` with which `notify` sends a notice to every member.
@@ -45,9 +46,6 @@ const ALL_MEMBERS: usize = usize::MAX;
 /// then refused at any offset, but only within `damage_log::CLOSED_RANGE_REFUSAL_TTL` of the
 /// damage.
 const ONLY_IF_RECENT: Option<u64> = None;
-
-/// How long a member has to reply to a notice. A silent member must not hold up the client.
-const REPLY_TIMEOUT: Duration = times::BACKOFF;
 
 /// How long the reply to a notice waits for the record of the damage to reach the disk. The write
 /// goes on afterwards.
@@ -162,10 +160,10 @@ pub async fn report_wrong_bytes(pulls: &Pulls, task: TaskId, evidence: Corruptio
         &copies
     };
     if let Some(resume_offset_max) = resume_offset_max {
-        let notice = DamageNotice::WrongBytesServed {
+        let notice = DamageNotice::WrongBytesServed(WrongBytesServed {
             task,
             reach: resume_offset_max,
-        };
+        });
         // Usually only the homes record the damage. If there are copies to discard, all members
         // record it, because a member without its copy can no longer notice the wrong bytes itself.
         let member_count = if copies.is_empty() {
@@ -187,11 +185,9 @@ pub async fn report_wrong_bytes(pulls: &Pulls, task: TaskId, evidence: Corruptio
     // This node may have fetched the wrong pieces from a peer again in the meantime.
     discard(pulls, to_discard_here).await;
     let notices = copies.iter().zip(&holders).map(|(copy, holders)| {
-        notify_others(pulls, &copy.task, ALL_MEMBERS, |member| {
-            DamageNotice::WrongPieces {
-                task: copy.task,
-                pieces: copy.sample(holders.get(&member)),
-            }
+        notify_others(pulls, &copy.task, ALL_MEMBERS, |member| WrongPieces {
+            task: copy.task,
+            pieces: copy.sample(holders.get(&member)),
         })
     });
     join_all(notices).await;
@@ -210,7 +206,7 @@ pub async fn check_resumption(
     range: &Range<u64>,
 ) -> Result<(), PullError> {
     let homes_refuse = |offset| {
-        let notice = DamageNotice::IsResumeRefused { task, offset };
+        let notice = DamageNotice::IsResumeRefused(IsResumeRefused { task, offset });
         notify(pulls, &task, rendezvous::HOME_CANDIDATE_COUNT, notice)
     };
     let this_node_refuses = |offset| {
@@ -242,7 +238,7 @@ pub async fn check_resumption(
 }
 
 /// Handles a notice on this node, and sends it to the `member_count` other members that rank
-/// highest for `task`. Returns whether `handle_damage_notice` has returned `true` on any of them.
+/// highest for `task`. Returns whether any of them refuses a resumption.
 pub(in crate::pull) async fn notify(
     pulls: &Pulls,
     task: &TaskId,
@@ -259,61 +255,65 @@ pub(in crate::pull) async fn notify(
         )
         .await;
     }
-    let own_reply = handle_damage_notice(pulls, &notice).await;
-    notify_others(pulls, task, member_count, |_| notice.clone()).await || own_reply
+    match notice {
+        DamageNotice::WrongBytesServed(served) => {
+            record_damage(pulls, served).await;
+            notify_others(pulls, task, member_count, |_| served).await;
+            false
+        }
+        DamageNotice::IsResumeRefused(question) => {
+            let is_refused_here = is_resume_refused(pulls, question);
+            let answers = notify_others(pulls, task, member_count, |_| question).await;
+            is_refused_here || answers.contains(&true)
+        }
+    }
 }
 
-/// Sends a notice to the `member_count` other members that rank highest for `task`. Returns whether
-/// any of them has replied `true`.
-async fn notify_others(
+/// Asks the `member_count` other members that rank highest for `task`, and returns the answers that
+/// arrive.
+async fn notify_others<Q: Question>(
     pulls: &Pulls,
     task: &TaskId,
     member_count: usize,
-    notice_for: impl Fn(NodeId) -> DamageNotice,
-) -> bool {
-    let (Some(gossip), Some(transport)) = (&pulls.context.gossip, &pulls.context.transport) else {
-        return false;
+    question_for: impl Fn(NodeId) -> Q,
+) -> Vec<Q::Answer> {
+    let Some(roster) = pulls.members.roster() else {
+        return Vec::new();
     };
-    let ranked = members::in_rendezvous_order(&gossip.current_roster().other_members, task);
-    let notices = ranked.into_iter().take(member_count).map(|member| {
-        members::ask(
-            transport,
-            member,
-            OpeningFrame::WrongBytesNotice(notice_for(member.id)),
-            REPLY_TIMEOUT,
-        )
+    let ranked = members::in_rendezvous_order(&roster.other_members, task);
+    let questions = ranked.into_iter().take(member_count).map(|member| {
+        let question = question_for(member.id);
+        async move { pulls.members.ask(member, &question).await.ok() }
     });
-    let replies: Vec<_> = members::ask_concurrently(notices).collect().await;
-    replies.contains(&MemberResponse::Replied(true))
+    let answers: Vec<_> = members::ask_concurrently(questions).collect().await;
+    answers.into_iter().flatten().collect()
 }
 
-/// Handles a notice on this node. The result depends on the kind of notice: `true` once damage is
-/// recorded, whether the resumption is refused, or whether a copy was discarded.
-pub(crate) async fn handle_damage_notice(pulls: &Pulls, notice: &DamageNotice) -> bool {
-    match notice {
-        DamageNotice::WrongBytesServed {
-            task,
-            reach: resume_offset_max,
-        } => {
-            let damage = pulls.integrity.damage_log.clone();
-            let now = clock::now();
-            damage.record(*task, *resume_offset_max, now);
-            let saved = timeout(SAVE_TIMEOUT, spawn_blocking(move || damage.save(now)));
-            if let Ok(Ok(Err(error))) = saved.await {
-                tracing::warn!(%task, %error, "the record of wrong bytes cannot be saved");
-            }
-            true
-        }
-        DamageNotice::IsResumeRefused { task, offset } => pulls
-            .integrity
-            .damage_log
-            .refuses_resumption(*task, *offset, clock::now()),
-        DamageNotice::WrongPieces { task, pieces } => {
-            let task = *task;
-            let pieces = pieces.clone();
-            discard(pulls, &[WrongCopy { task, pieces }]).await
-        }
+pub(crate) fn register_damage_answerers(pulls: &Arc<Pulls>, answerers: &mut Answerers) {
+    answerers.register(pulls, |pulls, _, served: WrongBytesServed| async move {
+        record_damage(&pulls, served).await;
+    });
+    answerers.register(pulls, |pulls, _, question: IsResumeRefused| {
+        ready(is_resume_refused(&pulls, question))
+    });
+    answerers.register(pulls, |pulls, _, WrongPieces { task, pieces }| async move {
+        discard(&pulls, &[WrongCopy { task, pieces }]).await;
+    });
+}
+
+async fn record_damage(pulls: &Pulls, WrongBytesServed { task, reach }: WrongBytesServed) {
+    let damage = pulls.integrity.damage_log.clone();
+    let now = clock::now();
+    damage.record(task, reach, now);
+    let saved = timeout(SAVE_TIMEOUT, spawn_blocking(move || damage.save(now)));
+    if let Ok(Ok(Err(error))) = saved.await {
+        tracing::warn!(%task, %error, "the record of wrong bytes cannot be saved");
     }
+}
+
+fn is_resume_refused(pulls: &Pulls, IsResumeRefused { task, offset }: IsResumeRefused) -> bool {
+    let damage = &pulls.integrity.damage_log;
+    damage.refuses_resumption(task, offset, clock::now())
 }
 
 /// Returns which pieces of the task each member has, so that the notice to that member can name
@@ -332,9 +332,8 @@ async fn pieces_by_holder(pulls: &Pulls, copy: &WrongCopy) -> BTreeMap<NodeId, B
     findings.filter_map(holder).collect().await
 }
 
-/// Discards this node's copies that match any of the wrong `copies`, and returns whether there were
-/// any.
-async fn discard(pulls: &Pulls, copies: &[WrongCopy]) -> bool {
+/// Discards this node's copies that match any of the wrong `copies`.
+async fn discard(pulls: &Pulls, copies: &[WrongCopy]) {
     let mut tasks = Vec::new();
     for copy in copies {
         if has_wrong_copy(pulls, copy).await {
@@ -351,9 +350,9 @@ async fn discard(pulls: &Pulls, copies: &[WrongCopy]) -> bool {
         for task in &tasks {
             tracing::warn!(%task, "cached bytes differ from their source: discarded");
         }
-        !tasks.is_empty()
     });
-    discarded.await.unwrap_or_default()
+    // An error means that the agent is stopping.
+    let _ = discarded.await;
 }
 
 /// Returns whether this node's copy of the task counts as wrong, because it has one of the pieces

@@ -9,7 +9,6 @@
 use std::io;
 
 use bytes::Bytes;
-use darter_swarm::wire::DamageNotice;
 use darter_tracker::{PieceSize, TaskId};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use serde::de::DeserializeOwned;
@@ -18,6 +17,7 @@ use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::UnixStream;
 
 use crate::pull::error::PullError;
+use crate::pull::integrity::notices::DamageNotice;
 use crate::pull::request::BlobStream;
 use crate::pull::task_read::{Delivered, TaskRead};
 
@@ -37,9 +37,7 @@ pub(super) enum Request {
     ///
     /// The reply is the boolean result of `wrong_bytes::notify`. A reply can only carry bytes or an
     /// error, so the error [`PullError::UnsafeResume`] stands for `true`, and success without bytes
-    /// for `false`. The meaning of `true` depends on the kind of notice: some member has recorded
-    /// that the bytes were wrong, refuses to let a client resume its download, or has discarded its
-    /// copy of the blob.
+    /// for `false`. Only the result of `IsResumeRefused` matters.
     Notify(TaskId, usize, DamageNotice),
 }
 

@@ -2,10 +2,8 @@
 //!
 //! The API's responses about a commit, which list its files or describe it, never change. The proxy
 //! saves them as *documents*: small responses whose body is in the cache and whose headers are a
-//! fact, so that all nodes can read them. When many nodes need the same document at once, a *note*
-//! shows that one node is fetching it. A note is a short text that a home stores for the cluster,
-//! here under an ID derived from the document's URL. A lost note only causes a further call to the
-//! hub.
+//! fact, so that all nodes can read them. When many nodes need the same document at once, the one
+//! that claims its URL fetches it.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -15,6 +13,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use darter_common::hash::sha256;
 use darter_common::lock::lock;
+use darter_exchange::claims::Claim;
 use darter_exchange::pull::Pulls;
 use darter_hub::revision::{ApiResponse, HubApi};
 use darter_tracker::TaskId;
@@ -27,14 +26,8 @@ use crate::preheat::error::FetchError;
 /// How long a node waits for others to fetch a document, before it calls the hub itself.
 const WAIT_MAX: Duration = Duration::from_secs(10);
 
-/// How often a waiting node reads the note. Once the note is cleared, the node waits this long
-/// again, so that the fetched document can become known to the other members.
+/// How often a waiting node repeats its claim.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-
-/// How long a node waits after writing the note, before it reads the note again. Several nodes may
-/// have found no note and written their own. The last write replaces the others, and the node that
-/// still reads its own text fetches the document.
-const SETTLE_TIME: Duration = Duration::from_millis(50);
 
 /// The hub's API, with the cluster's saved responses in front of it.
 pub(super) struct ClusterCachedHubApi<'a> {
@@ -62,7 +55,8 @@ impl<'a> ClusterCachedHubApi<'a> {
 
     /// Reads a document from the cluster, or fetches it for the cluster.
     async fn document(&self, url: &Uri) -> Result<ApiResponse, FetchError> {
-        let note_id = TaskId::blob(sha256(format!("darter: who fetches {url}").as_bytes()));
+        let job = format!("fetch {url}");
+        let claims = &self.pulls.claims;
         let deadline = Instant::now() + WAIT_MAX;
         loop {
             if let Some(saved) = self.client.saved_hub_response(url).await {
@@ -71,50 +65,24 @@ impl<'a> ClusterCachedHubApi<'a> {
             if Instant::now() >= deadline {
                 return self.client.fetch_hub_api_response(url).await;
             }
-            if self.try_claim(note_id).await {
+            let mut claim = claims.claim(&job, WAIT_MAX).await;
+            while claim == Claim::Taken && Instant::now() < deadline {
+                sleep(POLL_INTERVAL).await;
+                claim = claims.claim(&job, WAIT_MAX).await;
+            }
+            if claim == Claim::Granted {
                 // The document, or the grant that lets these credentials read it, may have been
                 // recorded meanwhile.
                 let response = match self.client.saved_hub_response(url).await {
                     Some(saved) => Ok(saved),
                     None => self.client.fetch_hub_api_response(url).await,
                 };
-                // An empty text clears the note, which ends the wait of the other nodes.
-                self.pulls
-                    .read_or_write_note(note_id, Some(Vec::new()))
-                    .await;
+                claims.finish(&job).await;
                 return response;
             }
-            while Instant::now() < deadline && self.is_claimed(note_id).await {
-                sleep(POLL_INTERVAL).await;
-            }
+            // The fetched document needs time to become known to the other members.
             sleep(POLL_INTERVAL).await;
         }
-    }
-
-    /// Returns whether a node is fetching the document. A note older than `WAIT_MAX` is taken to be
-    /// from a node that has died.
-    async fn is_claimed(&self, note_id: TaskId) -> bool {
-        // Without a new text, the note is only read.
-        let (text, age) = self.pulls.read_or_write_note(note_id, None).await;
-        !text.is_empty() && age < WAIT_MAX
-    }
-
-    /// Writes the note, unless another node is fetching the document. Returns whether this node is
-    /// to fetch it.
-    async fn try_claim(&self, note_id: TaskId) -> bool {
-        if self.is_claimed(note_id).await {
-            return false;
-        }
-        // A random text tells this node's note from those of other nodes.
-        let own_text = rand::random::<[u8; 16]>().to_vec();
-        self.pulls
-            .read_or_write_note(note_id, Some(own_text.clone()))
-            .await;
-        sleep(SETTLE_TIME).await;
-        let (current_text, _age) = self.pulls.read_or_write_note(note_id, None).await;
-        // The note is empty if its home does not respond, or if another node has cleared it. This
-        // node then fetches the document too, unless the cluster has saved it meanwhile.
-        current_text == own_text || current_text.is_empty()
     }
 }
 
