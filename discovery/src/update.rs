@@ -1,6 +1,5 @@
-//! The update that a source of bootstrap addresses sends after each lookup, and the formatting of a
-//! source's errors. The updates go to the `SeedCollector`, which merges the addresses of all
-//! sources.
+//! The update that a source of bootstrap addresses sends after each lookup. The updates go to the
+//! `SeedCollector`, which merges the addresses of all sources.
 //!
 //! This crate calls a bootstrap address a *seed*. A *source* provides such addresses, for example
 //! from a file, DNS or Kubernetes.
@@ -20,18 +19,4 @@ pub(crate) struct SourceUpdate {
     /// an AAAA query. The first update in which this is true tells the `SeedCollector` that
     /// start-up need not wait for this source any longer.
     pub(crate) all_queries_answered: bool,
-}
-
-/// Formats an error with its causes, skipping the causes whose text an outer error already
-/// includes.
-pub(crate) fn format_error_chain(error: &dyn std::error::Error) -> String {
-    let mut text = error.to_string();
-    for cause in
-        std::iter::successors(error.source(), |cause| cause.source()).map(ToString::to_string)
-    {
-        if !text.contains(&cause) {
-            text = format!("{text}: {cause}");
-        }
-    }
-    text
 }

@@ -9,6 +9,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 use std::{io, vec};
 
+use darter_common::readable::error_chain;
 use darter_common::resolve::lookup_host;
 use darter_common::url::redact;
 use futures_util::future::BoxFuture;
@@ -23,7 +24,6 @@ use hyper_util::rt::TokioExecutor;
 use crate::backoff::Backoff;
 use crate::file::{FILE_BYTES_MAX, decode as decode_text, parse_and_log};
 use crate::list::{REFRESH_INTERVAL, SeedList};
-use crate::update::format_error_chain;
 
 /// Timeout for the whole response. After a timeout, the request is retried with a backoff.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -78,7 +78,7 @@ async fn fetch(url: &Uri) -> Result<String, String> {
         let response = build_client()?
             .request(request)
             .await
-            .map_err(|error| format_error_chain(&error))?;
+            .map_err(|error| error_chain(&error))?;
         if response.status() != StatusCode::OK {
             return Err(format!("the server returned {}", response.status()));
         }

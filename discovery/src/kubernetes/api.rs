@@ -3,14 +3,13 @@
 use std::path::Path;
 use std::time::Duration;
 
+use darter_common::readable::error_chain;
 use http_body_util::{BodyExt as _, Limited};
 use kube::client::Body;
 use kube::config::{KubeConfigOptions, Kubeconfig};
 use kube::core::Status;
 use kube::{Client, Config};
 use serde::de::DeserializeOwned;
-
-use crate::update::format_error_chain;
 
 /// A longer `Retry-After` from the server is reduced to this.
 pub(super) const RETRY_AFTER_MAX: Duration = Duration::from_secs(60);
@@ -91,7 +90,7 @@ impl RequestError {
 /// kubeconfig's context, or of the service account.
 pub(super) async fn connect(kubeconfig: Option<&Path>) -> Result<Client, RequestError> {
     let configuration_error =
-        |error: &dyn std::error::Error| RequestError::Configuration(format_error_chain(error));
+        |error: &dyn std::error::Error| RequestError::Configuration(error_chain(error));
     let mut config = match kubeconfig {
         Some(path) => {
             let parsed =
@@ -119,10 +118,9 @@ pub(super) async fn send(
     client: &Client,
     request: Result<http::Request<Vec<u8>>, kube::core::request::Error>,
 ) -> Result<Body, RequestError> {
-    let request =
-        request.map_err(|error| RequestError::Configuration(format_error_chain(&error)))?;
+    let request = request.map_err(|error| RequestError::Configuration(error_chain(&error)))?;
     let sent = client.send(request.map(Body::from)).await;
-    let response = sent.map_err(|error| RequestError::Unreachable(format_error_chain(&error)))?;
+    let response = sent.map_err(|error| RequestError::Unreachable(error_chain(&error)))?;
     if response.status().is_success() {
         return Ok(response.into_body());
     }
@@ -150,7 +148,7 @@ pub(super) async fn read_json_body<T: DeserializeOwned>(
 ) -> Result<T, RequestError> {
     let body = Limited::new(body, bytes_max).collect().await;
     let body = body
-        .map_err(|error| RequestError::InterruptedOrTooLarge(format_error_chain(&*error)))?
+        .map_err(|error| RequestError::InterruptedOrTooLarge(error_chain(&*error)))?
         .to_bytes();
     serde_json::from_slice(&body).map_err(|error| RequestError::Malformed(error.to_string()))
 }

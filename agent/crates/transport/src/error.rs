@@ -1,6 +1,5 @@
 //! Network errors, and their conversion from the QUIC library's errors.
 
-use std::fmt;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -160,19 +159,4 @@ pub(super) fn is_certificate_refusal(error: &ConnectionError) -> bool {
         _ => return false,
     };
     TLS_ALERTS.contains(&u64::from(code))
-}
-
-/// Formats an error and its causes on one line, for the log.
-pub(super) struct ErrorChain<'a>(pub(super) &'a dyn std::error::Error);
-
-impl fmt::Display for ErrorChain<'_> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}", self.0)?;
-        let mut cause = self.0.source();
-        while let Some(error) = cause {
-            write!(f, ": {error}")?;
-            cause = error.source();
-        }
-        Ok(())
-    }
 }

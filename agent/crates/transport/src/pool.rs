@@ -14,6 +14,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use darter_common::readable::error_chain;
 use darter_metrics::Metrics;
 use darter_tracker::NodeId;
 use quinn::{Connection, ConnectionError, Endpoint, VarInt};
@@ -23,7 +24,7 @@ use tokio::time::{Duration, MissedTickBehavior};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, error};
 
-use super::error::{ErrorChain, NetError, close, is_certificate_refusal};
+use super::error::{NetError, close, is_certificate_refusal};
 use super::keyed::KeyedTasks;
 use super::link::{LinkGuard, LiveConnections, QuicLink};
 use super::quic::{self, CONNECTIONS_MAX, HANDSHAKES_MAX, HANDSHAKES_UNVALIDATED_MAX, Timing};
@@ -285,7 +286,7 @@ impl QuicPool {
         };
         if let NetError::PeerCertificateRefused(_) | NetError::RefusedByPeer = &fallback_error {
             self.refusals
-                .record(peer.addr.ip(), &ErrorChain(&fallback_error));
+                .record(peer.addr.ip(), &error_chain(&fallback_error));
         }
         self.reply_to_waiters(peer.id, &fallback_error);
     }

@@ -9,6 +9,7 @@ use std::num::NonZeroUsize;
 use std::sync::Arc;
 
 use darter_common::expiring::Expiring;
+use darter_common::readable::error_chain;
 use darter_metrics::Metrics;
 use darter_tracker::NodeId;
 use tokio::net::{TcpListener, TcpStream};
@@ -26,7 +27,7 @@ use super::read_ahead::{BufferedTcp, READ_AHEAD_BYTES_MAX, READ_AHEAD_BYTES_MIN}
 use super::socket::accept;
 use super::tasks::{self, Accepted};
 use super::tunnel::DatagramTunnels;
-use crate::error::{ErrorChain, NetError};
+use crate::error::NetError;
 use crate::frame::{IncomingStream, PeerStream};
 use crate::keyed::KeyedTasks;
 use crate::link::LiveConnections;
@@ -335,7 +336,7 @@ impl TcpPool {
         }
         debug!(peer = %peer.id, ?failure, "no TCP connection");
         if let TcpOpenError::IdentityRejected(error) = &failure {
-            self.refusals.record(peer.addr.ip(), &ErrorChain(error));
+            self.refusals.record(peer.addr.ip(), &error_chain(error));
         }
         // TCP is not tried with the peer for `FAILURE_BACKOFF`, unless the dial has only met a
         // limit, or another dial to it has succeeded.
