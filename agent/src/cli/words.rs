@@ -1,7 +1,6 @@
 //! Formats names, durations, counts and tables for the commands that query an agent.
 
-use std::fmt::Write as _;
-
+use darter_common::columns::{self, Alignment};
 use darter_common::readable::sanitized;
 use serde::Serialize;
 use serde_json::json;
@@ -57,19 +56,7 @@ pub(super) fn table<const N: usize>(
     let rows: Vec<[String; N]> = std::iter::once(headings.map(str::to_owned))
         .chain(rows)
         .collect();
-    let widths: [usize; N] = std::array::from_fn(|column| {
-        let widths = rows.iter().map(|row| row[column].chars().count());
-        widths.max().unwrap_or(0)
-    });
-    let mut text = String::new();
-    for row in &rows {
-        let cells = row
-            .iter()
-            .zip(widths)
-            .map(|(cell, width)| format!("{cell:width$}"));
-        let _ = writeln!(text, "{}", cells.collect::<Vec<_>>().join("  ").trim_end());
-    }
-    text
+    columns::render(&rows, Alignment::Left)
 }
 
 #[cfg(test)]

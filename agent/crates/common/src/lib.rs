@@ -5,8 +5,9 @@
 //! - General tools: [`rate`] limits, the [`clock`], an [`expiring`] cache, request
 //!   coalescing ([`single_flight`]), a bounded map ([`table`]), and a [`lock`] function that
 //!   ignores a mutex's poisoning.
-//! - Output: [`readable`] text, the output and exit codes of commands ([`terminal`]), a rotating
-//!   [`log_file`], a [`url`] without its secrets and the program's [`version`].
+//! - Output: [`readable`] text, text in [`columns`], the output and exit codes of commands
+//!   ([`terminal`]), a rotating [`log_file`], a [`url`] without its secrets and the program's
+//!   [`version`].
 //! - Networking: [`host`] names, a [`server`] in canonical form, the [`dot_segments`] of a URL's
 //!   path, darter's own HTTP [`headers`], the header `Proxy-Status` ([`proxy_status`]), one-off
 //!   [`http`] requests, a way to [`resolve`] host names, this host's source address on the
@@ -21,6 +22,7 @@
 
 pub mod cache_control;
 pub mod clock;
+pub mod columns;
 pub mod dot_segments;
 pub mod expiring;
 pub mod file_name;

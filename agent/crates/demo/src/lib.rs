@@ -7,8 +7,7 @@
 //! correct.
 //!
 //! The agents run this same binary. Tests can reuse [`registry`], [`image`] and [`cluster`]. The
-//! pulls use [`darter_tools::client`]. `authority` creates the CAs for TLS, and `table` formats the
-//! report.
+//! pulls use [`darter_tools::client`]. `authority` creates the CAs for TLS.
 
 use std::collections::BTreeMap;
 use std::io::Write as _;
@@ -32,7 +31,6 @@ pub mod image;
 mod progress;
 pub mod registry;
 mod report;
-mod table;
 
 use authority::CertificateAuthority;
 use cluster::{AgentProcess, AgentTraffic, LocalCluster, Subnet, UpstreamRegistry};

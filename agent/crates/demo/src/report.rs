@@ -9,10 +9,12 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
 
+use darter_common::columns::{self, Alignment};
 use darter_common::readable::ByteSize;
 use serde::Serialize;
 
-use super::table::Table;
+/// The assumed width of a terminal, in characters.
+const LINE_MAX: usize = 80;
 
 /// The most that the registry may send during the cold pulls, as a multiple of the image's size.
 /// This is the design target for nodes with empty caches.
@@ -212,8 +214,8 @@ impl DemoReport {
         )
     }
 
-    /// Builds the table, which has a row per agent.
-    fn table(&self, peer_columns: PeerColumns) -> Table {
+    /// Renders the table, which has a row per agent.
+    fn table(&self, peer_columns: PeerColumns) -> String {
         let mut header = vec!["got from".to_owned(), "registry".to_owned()];
         if peer_columns == PeerColumns::OnePerPeer {
             header.extend(self.agents.iter().map(|peer| peer.name.clone()));
@@ -245,7 +247,7 @@ impl DemoReport {
             row.extend([agent.cold.table_cell(), agent.warm.table_cell()]);
             table.push(row);
         }
-        Table(table)
+        columns::render(&table, Alignment::Right)
     }
 }
 
@@ -253,7 +255,8 @@ impl fmt::Display for DemoReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let wide = self.table(PeerColumns::OnePerPeer);
         let narrow = || self.table(PeerColumns::OneForAll);
-        writeln!(f, "{}", if wide.fits_terminal() { wide } else { narrow() })?;
+        let fits_terminal = wide.lines().all(|line| line.len() <= LINE_MAX);
+        writeln!(f, "{}", if fits_terminal { wide } else { narrow() })?;
         writeln!(
             f,
             "image             {:>12}",
@@ -316,7 +319,6 @@ fn round_to_milliseconds(seconds: f64) -> f64 {
 #[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
-    use crate::table::LINE_MAX;
 
     fn succeeded(milliseconds: u64) -> PullResult {
         PullResult {
