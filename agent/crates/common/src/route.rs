@@ -82,30 +82,16 @@ pub fn has_route_out_v4_v6() -> [bool; 2] {
 /// Returns destinations to try on a host without a default route: one for each IPv4 route that it
 /// does have, and this host's own IPv6 addresses.
 fn fallback_targets() -> Vec<IpAddr> {
-    let v4_routes = std::fs::read_to_string("/proc/net/route").unwrap_or_default();
+    let v4_routes = procfs::net::route().unwrap_or_default();
+    let v4_targets = v4_routes
+        .iter()
+        .filter(|route| !route.destination.is_unspecified())
+        // The network's first host. For a route to one address, this may be the next address.
+        .map(|route| IpAddr::V4(Ipv4Addr::from_bits(route.destination.to_bits() | 1)));
+    // procfs does not read this table.
     let v6_addresses = std::fs::read_to_string("/proc/net/if_inet6").unwrap_or_default();
-    v4_routes
-        .lines()
-        .filter_map(parse_first_host_of_route_v4)
-        .map(IpAddr::V4)
-        .chain(
-            v6_addresses
-                .lines()
-                .filter_map(parse_address_v6)
-                .map(IpAddr::V6),
-        )
-        .collect()
-}
-
-/// Parses a line of the kernel's routing table (see proc(5)) and returns its network's first
-/// host address. The mask is ignored, so for a route to a single address, the result may be the
-/// next address.
-fn parse_first_host_of_route_v4(line: &str) -> Option<Ipv4Addr> {
-    let destination = u32::from_str_radix(line.split_whitespace().nth(1)?, 16).ok()?;
-    // The kernel prints the network-order bytes as a native integer.
-    let destination = u32::from_be_bytes(destination.to_ne_bytes());
-    // A destination of 0 is the default route, which names no network.
-    (destination != 0).then(|| Ipv4Addr::from(destination | 1))
+    let v6_targets = v6_addresses.lines().filter_map(parse_address_v6);
+    v4_targets.chain(v6_targets.map(IpAddr::V6)).collect()
 }
 
 /// Parses a line of the kernel's table of IPv6 addresses.
@@ -151,23 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn kernel_tables_are_read() {
-        let route = format!(
-            "eth0\t{:08X}\t00000000\t0001",
-            u32::from_ne_bytes([10, 77, 3, 0])
-        );
-        assert_eq!(
-            parse_first_host_of_route_v4(&route),
-            Some(Ipv4Addr::new(10, 77, 3, 1))
-        );
-        assert_eq!(
-            parse_first_host_of_route_v4("Iface\tDestination\tGateway"),
-            None
-        );
-        assert_eq!(
-            parse_first_host_of_route_v4("eth0\t00000000\t0102000A\t0003"),
-            None
-        );
+    fn the_table_of_ipv6_addresses_is_read() {
         assert_eq!(
             parse_address_v6("fd000000000000000000000000000002 02 40 00 80 eth0"),
             Some("fd00::2".parse().unwrap_or(Ipv6Addr::UNSPECIFIED))

@@ -2,17 +2,15 @@
 //! the ID that the user has in this process's user namespace, so root of a rootless container is
 //! not root here.
 
+use std::io;
 use std::net::{IpAddr, SocketAddr};
-use std::{fs, io};
 
 use netlink_packet_core::{NLM_F_REQUEST, NetlinkMessage, NetlinkPayload};
 use netlink_packet_sock_diag::SockDiagMessage;
 use netlink_packet_sock_diag::constants::{AF_INET, AF_INET6, IPPROTO_TCP, TCP_LISTEN};
 use netlink_packet_sock_diag::inet::{ExtensionFlags, InetRequest, SocketId, StateFlags};
+use procfs::net::TcpNetEntry;
 use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, netlink};
-
-/// The kernel's tables of sockets and their owners; see proc(5).
-const SOCKET_TABLES: [&str; 2] = ["/proc/net/tcp", "/proc/net/tcp6"];
 
 /// The cookie that matches any socket (`INET_DIAG_NOCOOKIE`).
 const ANY_COOKIE: [u8; 8] = [0xff; 8];
@@ -61,6 +59,18 @@ impl TcpSocket {
         let ips = [self.local, address].map(|address| address.ip().to_canonical());
         let overlaps = ips[0] == ips[1] || ips.iter().any(IpAddr::is_unspecified);
         self.state == TCP_LISTEN && self.local.port() == address.port() && overlaps
+    }
+}
+
+impl From<TcpNetEntry> for TcpSocket {
+    fn from(entry: TcpNetEntry) -> Self {
+        Self {
+            local: entry.local_address,
+            remote: entry.remote_address,
+            state: entry.state.to_u8(),
+            user_id: entry.uid,
+            inode: entry.inode,
+        }
     }
 }
 
@@ -120,50 +130,20 @@ fn ask_sock_diag(local: SocketAddr, remote: SocketAddr) -> io::Result<TcpSocket>
 }
 
 fn all_sockets() -> impl Iterator<Item = TcpSocket> {
-    let tables = SOCKET_TABLES
-        .iter()
-        .filter_map(|path| fs::read_to_string(path).ok());
-    tables.flat_map(|table| Vec::from_iter(table.lines().filter_map(parse_row)))
-}
-
-fn parse_row(row: &str) -> Option<TcpSocket> {
-    let columns: Vec<&str> = row.split_whitespace().collect();
-    let [_, local, remote, state, _, _, _, user_id, _, inode, ..] = columns[..] else {
-        return None;
-    };
-    Some(TcpSocket {
-        local: parse_address(local)?,
-        remote: parse_address(remote)?,
-        state: u8::from_str_radix(state, 16).ok()?,
-        user_id: user_id.parse().ok()?,
-        inode: inode.parse().ok()?,
-    })
-}
-
-fn parse_address(text: &str) -> Option<SocketAddr> {
-    let (ip, port) = text.split_once(':')?;
-    let port = u16::from_str_radix(port, 16).ok()?;
-    Some(SocketAddr::new(parse_ip(ip)?, port))
-}
-
-/// Parses an IP address as a socket table has it. The kernel prints each group of four bytes as a
-/// number in this machine's byte order.
-fn parse_ip(hex: &str) -> Option<IpAddr> {
-    let mut bytes = Vec::new();
-    for at in (0..hex.len()).step_by(8) {
-        let word = u32::from_str_radix(hex.get(at..at + 8)?, 16).ok()?;
-        bytes.extend(word.to_ne_bytes());
-    }
-    match <[u8; 4]>::try_from(bytes) {
-        Ok(v4) => Some(v4.into()),
-        Err(bytes) => <[u8; 16]>::try_from(bytes).ok().map(IpAddr::from),
-    }
+    // A kernel without IPv6 has no second table.
+    let tables = [procfs::net::tcp, procfs::net::tcp6].into_iter();
+    tables
+        .flat_map(|read| read().unwrap_or_default())
+        .map(TcpSocket::from)
 }
 
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
     use std::net::{TcpListener, TcpStream};
+
+    use procfs::FromReadSI as _;
+    use procfs::net::TcpNetEntries;
 
     use super::*;
 
@@ -194,6 +174,8 @@ mod tests {
    3: 0200007F:3A9B 00000000:0000 0A 00000000:00000000 00:00000000 00000000   998        0 34 1 0 100 0 0 10 0
    4: 00000000000000000000000000000000:0050 00000000000000000000000000000000:0000 0A 0:0 0:0 0 33 0 35
    5: 0000000000000000FFFF00000100007F:0051 00000000000000000000000000000000:0000 0A 0:0 0:0 0 34 0 36";
+        let system = procfs::current_system_info();
+        let TcpNetEntries(entries) = TcpNetEntries::from_read(table.as_bytes(), system).unwrap();
         // The table's ports are hexadecimal: 3A9B is 15003, and 0050 is 80.
         for (address, user_ids) in [
             ("127.0.0.1:15003", vec![997]),
@@ -204,7 +186,7 @@ mod tests {
             ("127.0.0.1:80", vec![33]),
             ("127.0.0.1:81", vec![34]),
         ] {
-            let sockets = table.lines().filter_map(parse_row);
+            let sockets = entries.iter().cloned().map(TcpSocket::from);
             let listeners = sockets.filter(|socket| socket.listens_at(address.parse().unwrap()));
             let found = Vec::from_iter(listeners.map(|socket| socket.user_id));
             assert_eq!(found, user_ids, "{address}");
