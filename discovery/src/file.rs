@@ -12,6 +12,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 use std::{fmt, io};
 
+use encoding_rs::UTF_8;
 use tokio::io::AsyncReadExt as _;
 
 use crate::fixed::SeedAddress;
@@ -168,28 +169,12 @@ async fn read(path: &Path) -> io::Result<String> {
 
 /// Decodes UTF-8, or UTF-16 with a byte-order mark as PowerShell writes it, and normalises line
 /// endings. Invalid UTF-8, such as a Latin-1 `ü`, becomes the replacement character, and so spoils
-/// at most its own line. Returns `None` for invalid UTF-16. Also returns `None` for input that is
-/// not UTF-16 and has a NUL byte, because that is taken for a binary file.
+/// at most its own line. Returns `None` for invalid UTF-16, and for a binary file.
 pub(crate) fn decode(bytes: &[u8]) -> Option<String> {
-    let utf16 = |unit_from_bytes: fn([u8; 2]) -> u16| {
-        let (units, []) = bytes.as_chunks::<2>() else {
-            return None;
-        };
-        String::from_utf16(
-            &units
-                .iter()
-                .copied()
-                .map(unit_from_bytes)
-                .collect::<Vec<_>>(),
-        )
-        .ok()
-    };
-    let text = match bytes {
-        [0xff, 0xfe, ..] => utf16(u16::from_le_bytes)?,
-        [0xfe, 0xff, ..] => utf16(u16::from_be_bytes)?,
-        _ if bytes.contains(&0) => return None,
-        _ => String::from_utf8_lossy(bytes).into_owned(),
-    };
+    let (text, encoding, is_malformed) = UTF_8.decode(bytes);
+    if text.contains('\0') || (is_malformed && encoding != UTF_8) {
+        return None;
+    }
     Some(text.replace("\r\n", "\n").replace('\r', "\n"))
 }
 

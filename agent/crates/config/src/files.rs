@@ -223,12 +223,13 @@ fn read_private_key(path: &Path) -> Result<PrivateKeyDer<'static>, String> {
     key.map_err(|_| missing_pem_message(path, "private key", &bytes))
 }
 
-/// Returns the message for a file without the wanted PEM block. It names the file's actual format,
-/// such as DER, if that is recognised.
+/// Returns the message for a file without the wanted PEM block.
 fn missing_pem_message(path: &Path, wanted: &str, bytes: &[u8]) -> String {
-    let instead =
-        text::non_text_format(bytes).map_or(String::new(), |kind| format!("; it is {kind}"));
-    format!("{} holds no PEM {wanted}{instead}", path.display())
+    let advice = match text::decode(bytes) {
+        Ok(_) => "",
+        Err(_) => "; if it is DER, convert it to PEM with openssl and -inform der",
+    };
+    format!("{} holds no PEM {wanted}{advice}", path.display())
 }
 
 /// Returns a message if the permission bits `mode` include any of the `forbidden` bits.

@@ -1,79 +1,44 @@
 //! Decodes files as text, whichever editor, shell or spreadsheet wrote them.
 
-/// Decodes UTF-8, or UTF-16 with a byte-order mark. Strips the mark, normalizes line endings to
-/// `\n`, and replaces non-breaking spaces with ordinary ones.
+use encoding_rs::UTF_8;
+
+/// Decodes UTF-8, or UTF-16 with a byte-order mark.
 ///
 /// # Errors
-/// Fails for any other encoding, with a message that names the file's probable format and gives
-/// advice.
+/// Fails for anything else, with a message that does not quote the file.
 pub(crate) fn decode(bytes: &[u8]) -> Result<String, String> {
-    let text = match bytes {
-        [0xff, 0xfe, 0, 0, ..] | [0, 0, 0xfe, 0xff, ..] => {
-            return Err("this is UTF-32: save it as UTF-8".to_owned());
-        }
-        [0xff, 0xfe, units @ ..] => decode_utf16(units, u16::from_le_bytes)?,
-        [0xfe, 0xff, units @ ..] => decode_utf16(units, u16::from_be_bytes)?,
-        [0xef, 0xbb, 0xbf, rest @ ..] => decode_utf8(rest)?,
-        _ => decode_utf8(bytes)?,
-    };
-    Ok(text
-        .replace("\r\n", "\n")
-        .replace('\r', "\n")
-        .replace('\u{a0}', " "))
-}
-
-/// Like `decode`, but never fails: it falls back to UTF-8 with replacement characters. That suits
-/// formats such as PEM, which ignore the text between their blocks.
-pub(crate) fn decode_lossy(bytes: &[u8]) -> String {
-    decode(bytes).unwrap_or_else(|_| String::from_utf8_lossy(bytes).into_owned())
-}
-
-/// Decodes UTF-16. `unit_from_bytes` reads one code unit in the file's byte order.
-fn decode_utf16(bytes: &[u8], unit_from_bytes: fn([u8; 2]) -> u16) -> Result<String, String> {
-    let (units, odd_byte) = bytes.as_chunks();
-    let text = String::from_utf16(
-        &units
-            .iter()
-            .map(|bytes| unit_from_bytes(*bytes))
-            .collect::<Vec<_>>(),
-    );
-    match text {
-        Ok(text) if odd_byte.is_empty() => Ok(text),
-        _ => Err("this is invalid UTF-16: save it as UTF-8".to_owned()),
+    let (text, _, is_malformed) = UTF_8.decode(bytes);
+    let text = normalise_whitespace(&text);
+    if text.contains('\0') {
+        return Err(
+            "this is not text, because it contains zero bytes: save it as UTF-8".to_owned(),
+        );
     }
-}
-
-/// Decodes UTF-8. A failure names the probable format, or the first invalid line.
-fn decode_utf8(bytes: &[u8]) -> Result<String, String> {
-    if let Some(kind) = non_text_format(bytes) {
-        return Err(format!("this is {kind}"));
-    }
-    std::str::from_utf8(bytes).map(str::to_owned).map_err(|error| {
-        let valid_prefix = bytes.get(..error.valid_up_to()).unwrap_or_default();
-        let line = valid_prefix.iter().filter(|byte| **byte == b'\n').count() + 1;
-        format!(
+    if is_malformed {
+        let valid = text
+            .chars()
+            .take_while(|c| *c != char::REPLACEMENT_CHARACTER);
+        let line = valid.filter(|c| *c == '\n').count() + 1;
+        return Err(format!(
             "line {line} is not UTF-8, but probably in an older code page such as Windows-1252: \
-             save it as UTF-8")
-    })
+             save it as UTF-8"
+        ));
+    }
+    Ok(text)
 }
 
-/// Recognises a binary format, or UTF-16 without a byte-order mark. Returns the format's name with
-/// advice, worded to follow "this is".
-pub(crate) fn non_text_format(bytes: &[u8]) -> Option<&'static str> {
-    match bytes {
-        [0x1f, 0x8b, ..] => Some("compressed with gzip: unpack it first"),
-        [b'P', b'K', 3, 4, ..] => Some("a ZIP archive: unpack it first"),
-        // A DER sequence of 128 to 65,535 bytes, whose length follows `0x81` or `0x82`.
-        // Certificates and RSA keys begin like this, but shorter keys, such as Ed25519 keys, do
-        // not.
-        [0x30, 0x81 | 0x82, ..] => Some("DER: convert it to PEM with openssl and -inform der"),
-        // ASCII characters in two bytes each.
-        [0, a, 0, b, ..] | [a, 0, b, 0, ..] if *a != 0 && *b != 0 => {
-            Some("UTF-16 without a byte-order mark: save it as UTF-8")
-        }
-        _ if bytes.contains(&0) => Some("not text, because it contains zero bytes"),
-        _ => None,
-    }
+/// Like `decode`, but replaces malformed bytes. That suits formats such as PEM, which ignore the
+/// text between their blocks.
+pub(crate) fn decode_lossy(bytes: &[u8]) -> String {
+    let (text, ..) = UTF_8.decode(bytes);
+    normalise_whitespace(&text)
+}
+
+/// Text that is copied from a web page often has non-breaking spaces.
+fn normalise_whitespace(text: &str) -> String {
+    text.replace("\r\n", "\n")
+        .replace('\r', "\n")
+        .replace('\u{a0}', " ")
 }
 
 #[cfg(test)]
@@ -116,26 +81,21 @@ mod tests {
     }
 
     #[test]
-    fn non_text_formats_are_identified() {
+    fn other_encodings_and_binary_files_are_refused() {
         let utf16_le = |text: &str| encode_utf16(text, u16::to_le_bytes);
         for (bytes, expected) in [
             (
                 b"verify: streaming\nnode: {name: \xe9}".to_vec(),
                 "line 2 is not UTF-8, but probably in an older code page",
             ),
-            (utf16_le("node: {}"), "UTF-16 without a byte-order mark"),
-            (
-                encode_utf16("node: {}", u16::to_be_bytes),
-                "UTF-16 without a byte-order mark",
-            ),
+            (utf16_le("node: {}"), "zero bytes"),
+            (encode_utf16("node: {}", u16::to_be_bytes), "zero bytes"),
             (
                 [&utf16_le("\u{feff}a")[..], &[0]].concat(),
-                "invalid UTF-16",
+                "save it as UTF-8",
             ),
-            (b"\xff\xfe\0\0a\0\0\0".to_vec(), "UTF-32"),
-            (b"\x1f\x8b\x08\0".to_vec(), "gzip"),
-            (b"PK\x03\x04".to_vec(), "a ZIP archive"),
-            (b"\x30\x82\x01\x0a".to_vec(), "DER"),
+            (b"\xff\xfe\0\0a\0\0\0".to_vec(), "zero bytes"),
+            (b"\x1f\x8b\x08\0".to_vec(), "zero bytes"),
             (b"node: \0".to_vec(), "zero bytes"),
         ] {
             let result = decode(&bytes);
