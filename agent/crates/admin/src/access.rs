@@ -19,8 +19,8 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use darter_config::HostNames;
 use darter_proxy::clients::{Caller, is_loopback};
-use http::header::AUTHORIZATION;
-use http::{HeaderMap, StatusCode};
+use http::header::{AUTHORIZATION, WWW_AUTHENTICATE};
+use http::{HeaderMap, HeaderName, StatusCode};
 
 /// The paths that the kubelet and the Harbor registry probe. They are public because the kubelet's
 /// probes send no credentials, and the kubelet kills an agent that refuses them. The details of
@@ -33,7 +33,7 @@ const PUBLIC_PATHS: [&str; 4] = [
     super::jobs::HARBOR_HEALTH_PATH,
 ];
 
-const METRICS_PATH: &str = "/metrics";
+pub(super) const METRICS_PATH: &str = "/metrics";
 
 /// The access settings from the configuration.
 #[derive(Clone, Debug)]
@@ -84,6 +84,12 @@ impl AccessDenied {
             Self::TokenRequired => StatusCode::UNAUTHORIZED,
             Self::RemoteClient | Self::OtherUser | Self::UnknownHostName => StatusCode::FORBIDDEN,
         }
+    }
+
+    /// Returns a challenge if the token would let the client in. A challenge is allowed with any
+    /// status (RFC 9110, section 11.6.1).
+    pub(super) fn challenge(self) -> Option<[(HeaderName, &'static str); 1]> {
+        (self == Self::TokenRequired).then_some([(WWW_AUTHENTICATE, "Basic realm=\"darter\"")])
     }
 }
 

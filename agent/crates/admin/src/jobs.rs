@@ -4,19 +4,22 @@
 
 use std::sync::Arc;
 
-use http::{Method, Request, StatusCode};
-use hyper::body::Incoming;
+use axum::Router;
+use axum::extract::{Path, State};
+use axum::response::Response;
+use axum::routing::{any, get, post};
+use darter_placement::preheat::{self, PreheatPhase, PreheatStartOutcome, PreheatStatus, Preheats};
+use http::StatusCode;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::preheats::{error_response, json_response, read_json};
-use super::response::AdminResponse;
-use darter_placement::preheat::{self, PreheatPhase, PreheatStartOutcome, PreheatStatus, Preheats};
+use super::preheats::{JsonBody, error_response};
+use super::response::json;
 
 /// The path at which Harbor checks that the agent is up.
 pub(super) const HARBOR_HEALTH_PATH: &str = "/healthy";
 
-const JOBS_PATH: &str = "/oapi/v1/jobs";
+pub(super) const JOBS_PATH: &str = "/oapi/v1/jobs";
 
 /// How many leading hex digits of a preheat's ID form its job number, which is the job's `id` in
 /// this API. 13 digits are 52 bits, which every JSON parser can represent exactly.
@@ -103,44 +106,25 @@ impl From<JobArgs> for preheat::PreheatRequest {
     }
 }
 
-/// Returns whether this module handles a path.
-pub(super) fn handles(path: &str) -> bool {
-    path == HARBOR_HEALTH_PATH || path == JOBS_PATH || path.starts_with("/oapi/v1/jobs/")
-}
-
-/// Handles a request that has passed the admin port's access check.
-pub(super) async fn handle(request: Request<Incoming>, preheats: &Arc<Preheats>) -> AdminResponse {
-    let path = request.uri().path().to_owned();
-    if path == HARBOR_HEALTH_PATH {
-        return json_response(StatusCode::OK, &"OK");
-    }
-    let job_number = path
-        .strip_prefix("/oapi/v1/jobs/")
-        .filter(|number| !number.is_empty());
-    match (request.method().clone(), job_number) {
-        (Method::POST, None) => match read_json::<JobRequest>(request).await {
-            Ok(job) => start(job, preheats),
-            Err(error_reply) => error_reply,
-        },
-        (Method::GET, Some(job_number)) => {
-            let preheat_id = job_number.parse().ok().and_then(|number: u64| {
-                let id_prefix = format!("{number:0JOB_NUMBER_HEX_DIGITS$x}");
-                preheats.find_full_id(&id_prefix)
-            });
-            match preheat_id.and_then(|id| preheats.status_of(&id)) {
-                Some(status) => json_response(StatusCode::OK, &job_reply(&status)),
-                None => error_response(StatusCode::NOT_FOUND, "there is no such job"),
-            }
-        }
-        _ => error_response(
+pub(super) fn routes() -> Router<Arc<Preheats>> {
+    let usage = async || {
+        error_response(
             StatusCode::METHOD_NOT_ALLOWED,
             "POST /oapi/v1/jobs, GET /oapi/v1/jobs/ID",
-        ),
-    }
+        )
+    };
+    Router::new()
+        .route(HARBOR_HEALTH_PATH, any(async || json(&"OK")))
+        .route(JOBS_PATH, post(start))
+        .route("/oapi/v1/jobs/", post(start))
+        .route("/oapi/v1/jobs/{*number}", get(status))
+        .method_not_allowed_fallback(usage)
 }
 
-/// Handles `POST /oapi/v1/jobs`.
-fn start(job: JobRequest, preheats: &Arc<Preheats>) -> AdminResponse {
+async fn start(
+    State(preheats): State<Arc<Preheats>>,
+    JsonBody(job): JsonBody<JobRequest>,
+) -> Response {
     if job.kind != "preheat" {
         return error_response(
             StatusCode::UNPROCESSABLE_ENTITY,
@@ -152,7 +136,7 @@ fn start(job: JobRequest, preheats: &Arc<Preheats>) -> AdminResponse {
         // `preheat::SUCCESS_TTL`, so no new one has started.
         Ok(PreheatStartOutcome::Started(id) | PreheatStartOutcome::RecentlySucceeded(id)) => {
             match preheats.status_of(&id) {
-                Some(status) => json_response(StatusCode::OK, &job_reply(&status)),
+                Some(status) => json(&job_reply(&status)),
                 // Meanwhile the preheat has been cancelled, or forgotten because only
                 // `preheat::HISTORY_MAX` preheats are remembered.
                 None => error_response(
@@ -162,6 +146,17 @@ fn start(job: JobRequest, preheats: &Arc<Preheats>) -> AdminResponse {
             }
         }
         Err(refusal) => error_response(refusal.status(), &refusal.to_string()),
+    }
+}
+
+async fn status(State(preheats): State<Arc<Preheats>>, Path(number): Path<String>) -> Response {
+    let preheat_id = number.parse().ok().and_then(|number: u64| {
+        let id_prefix = format!("{number:0JOB_NUMBER_HEX_DIGITS$x}");
+        preheats.find_full_id(&id_prefix)
+    });
+    match preheat_id.and_then(|id| preheats.status_of(&id)) {
+        Some(status) => json(&job_reply(&status)),
+        None => error_response(StatusCode::NOT_FOUND, "there is no such job"),
     }
 }
 

@@ -7,15 +7,16 @@
 //! from the cache, making the cluster forget a tag's digest, and *releasing* an image, so that
 //! nodes no longer keep it.
 //!
-//! `server` has the table of paths, except those of the web page (`page`) and of the preheat APIs
-//! of Dragonfly v1 (`preheats`) and Dragonfly 2 (`jobs`). `state` has the parts of the agent that
-//! the handlers use, and `response` builds responses. Each other module provides the data of one
+//! `server` joins the routes of `api`, `probes`, `metrics`, the web page (`page`) and the preheat
+//! APIs of Dragonfly v1 (`preheats`) and Dragonfly 2 (`jobs`). `state` has the parts of the agent
+//! that the handlers use, and `response` encodes JSON. Each other module provides the data of one
 //! subject. `missed` has the requests that failed or bypassed the swarm, and `runtime` has the
 //! health checks of the container runtime. `history` saves the byte counts and the list of recent
 //! pulls, so that a restart does not lose them. `why` collects what all nodes have recorded about
 //! one image, file or model, for `darter why`.
 
 mod access;
+mod api;
 mod certificates;
 mod cluster;
 mod degradations;
@@ -23,10 +24,12 @@ mod health;
 mod history;
 mod jobs;
 mod members;
+mod metrics;
 mod missed;
 mod outages;
 mod page;
 mod preheats;
+mod probes;
 mod process;
 pub mod pull_summary;
 mod response;

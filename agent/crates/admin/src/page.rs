@@ -5,22 +5,21 @@
 
 mod feed;
 
+use std::convert::Infallible;
 use std::sync::Arc;
 
+use axum::Router;
+use axum::body::Body;
+use axum::middleware::map_response;
+use axum::response::{IntoResponse, Response};
+use axum::routing::get;
 use futures_util::StreamExt as _;
+use http::StatusCode;
 use http::header::{
-    ALLOW, CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT_TYPE, HeaderValue, REFERRER_POLICY,
-    X_CONTENT_TYPE_OPTIONS,
+    CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT_TYPE, REFERRER_POLICY, X_CONTENT_TYPE_OPTIONS,
 };
-use http::{Method, Request, Response, StatusCode};
-use http_body_util::{BodyExt as _, StreamBody};
-use hyper::body::{Frame, Incoming};
 
-use super::response::{AdminResponse, TEXT_CONTENT_TYPE, reply};
-use super::state::AdminState;
-
-/// The path of the server-sent events from `feed`.
-const EVENTS_PATH: &str = "/api/v1/events";
+use super::state::{Admin, AdminState};
 
 /// Allows only the page's own files, and forbids framing and inline code.
 const SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
@@ -55,55 +54,32 @@ const FILES: [(&str, &str, &str); 13] = [
     ("/page/words.js", JS_TYPE, include_str!("page/words.js")),
 ];
 
-/// Returns whether this module handles a path.
-pub(super) fn handles(path: &str) -> bool {
-    path == EVENTS_PATH || FILES.iter().any(|(file_path, ..)| *file_path == path)
+pub(super) fn routes() -> Router<Arc<AdminState>> {
+    let mut router = Router::new().route("/api/v1/events", get(events));
+    for (path, content_type, text) in FILES {
+        router = router.route(path, get(([(CONTENT_TYPE, content_type)], text)));
+    }
+    router
+        .method_not_allowed_fallback((StatusCode::METHOD_NOT_ALLOWED, "read-only\n"))
+        .route_layer(map_response(add_browser_headers))
 }
 
-/// Responds to a request that `admin::access` has allowed, and whose path `handles` accepts.
-pub(super) fn handle(request: &Request<Incoming>, admin: &Arc<AdminState>) -> AdminResponse {
-    let mut response = respond_with_file_or_events(request, admin);
-    for (name, value) in [
+async fn events(admin: Admin) -> Response {
+    let Some(events) = feed::events(&admin) else {
+        let message = "Too many pages are open for this agent. Close one.\n";
+        return (StatusCode::SERVICE_UNAVAILABLE, message).into_response();
+    };
+    let body = Body::from_stream(events.map(Ok::<_, Infallible>));
+    ([(CONTENT_TYPE, "text/event-stream")], body).into_response()
+}
+
+async fn add_browser_headers(response: Response) -> impl IntoResponse {
+    let headers = [
         (CONTENT_SECURITY_POLICY, SECURITY_POLICY),
         (X_CONTENT_TYPE_OPTIONS, "nosniff"),
         (REFERRER_POLICY, "no-referrer"),
         // A cached page would be out of date once the agent has been upgraded.
         (CACHE_CONTROL, "no-store"),
-    ] {
-        response
-            .headers_mut()
-            .insert(name, HeaderValue::from_static(value));
-    }
-    response
-}
-
-fn respond_with_file_or_events(
-    request: &Request<Incoming>,
-    admin: &Arc<AdminState>,
-) -> AdminResponse {
-    if !matches!(*request.method(), Method::GET | Method::HEAD) {
-        let mut response = reply(
-            StatusCode::METHOD_NOT_ALLOWED,
-            TEXT_CONTENT_TYPE,
-            "read-only\n",
-        );
-        response
-            .headers_mut()
-            .insert(ALLOW, HeaderValue::from_static("GET, HEAD"));
-        return response;
-    }
-    let path = request.uri().path();
-    if let Some((_, content_type, text)) = FILES.iter().find(|(file_path, ..)| *file_path == path) {
-        return reply(StatusCode::OK, content_type, *text);
-    }
-    let Some(events) = feed::events(admin) else {
-        let message = "Too many pages are open for this agent. Close one.\n";
-        return reply(StatusCode::SERVICE_UNAVAILABLE, TEXT_CONTENT_TYPE, message);
-    };
-    let events = StreamBody::new(events.map(|event| Ok(Frame::data(event))));
-    let mut response = Response::new(events.boxed_unsync());
-    response
-        .headers_mut()
-        .insert(CONTENT_TYPE, HeaderValue::from_static("text/event-stream"));
-    response
+    ];
+    (headers, response)
 }

@@ -1,9 +1,11 @@
 //! The components of the agent that the admin port reports on and acts on.
 
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
+use axum::extract::State;
 use darter_common::host::{HostPattern, HostPort};
 use darter_common::sizes::BuiltInLimits;
 use darter_discovery::Seeds;
@@ -17,6 +19,7 @@ use darter_images::Images;
 use darter_metrics::Metrics;
 use darter_proxy::Proxy;
 use darter_store::Store;
+use darter_tracker::NodeId;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::sync::CancellationToken;
 
@@ -24,6 +27,7 @@ use super::access::AdminAccess;
 use super::certificates::Certificates;
 use super::degradations::Degradations;
 use super::history::History;
+use super::members::{MemberView, member_views};
 use super::runtime::RuntimeConfigProblems;
 use darter_placement::hold::HoldStatus;
 use darter_placement::preheat::Preheats;
@@ -132,6 +136,42 @@ pub struct AdminState {
     pub predecessor_history: Arc<History>,
     /// The starts, reloads and hot restarts that have failed.
     pub degradations: Degradations,
+}
+
+/// The state, as an argument of a handler.
+pub(super) type Admin = State<Arc<AdminState>>;
+
+impl AdminState {
+    pub(super) fn members(&self) -> Vec<MemberView> {
+        let roster = self
+            .gossip
+            .as_ref()
+            .map(|gossip| gossip.roster().borrow().clone());
+        let name = |node: &NodeId| self.member_names.as_ref()?.get(node);
+        roster
+            .map(|roster| member_views(&roster, &self.bootstrap_addresses(), name))
+            .unwrap_or_default()
+    }
+
+    /// Asks the members whose names are still unknown for their names, waiting at most a second.
+    pub(super) async fn fetch_member_names(&self) {
+        if let Some(member_names) = &self.member_names {
+            member_names.fetch_missing().await;
+        }
+    }
+
+    pub(super) async fn refresh_bootstrap_addresses(&self) {
+        if let Some(discovery) = &self.discovery {
+            discovery.refresh().await;
+        }
+    }
+
+    pub(super) fn bootstrap_addresses(&self) -> BTreeSet<SocketAddr> {
+        self.discovery
+            .as_ref()
+            .map(Seeds::discovered)
+            .unwrap_or_default()
+    }
 }
 
 /// The `PAGES_MAX` slots for browsers that have the agent's web page open.

@@ -6,6 +6,7 @@ use std::fmt::Write as _;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use axum::response::{IntoResponse as _, Response};
 use darter_common::readable;
 use darter_exchange::command::{self, Commander, RemoveOutcome};
 use darter_exchange::gossip::Gossip;
@@ -15,8 +16,6 @@ use darter_swarm::holdings::QUARTERS_ALL;
 use darter_tracker::{Bitmap, Geometry, TaskId};
 use http::StatusCode;
 use serde::{Deserialize, Serialize};
-
-use super::response::{AdminResponse, TEXT_CONTENT_TYPE, reply};
 
 /// One task, as the admin API shows it.
 #[derive(Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -70,7 +69,7 @@ impl TaskView {
 }
 
 /// Removes a task from this node's cache. The removal is announced to the other members.
-pub(super) async fn remove(id_or_digest: &str, pulls: &Arc<Pulls>) -> AdminResponse {
+pub(super) async fn remove(id_or_digest: &str, pulls: &Arc<Pulls>) -> Response {
     let removed = match id_or_digest.parse() {
         Ok(task) => command::remove(task, pulls).await,
         Err(_) => RemoveOutcome::NotCached,
@@ -84,7 +83,7 @@ pub(super) async fn remove(id_or_digest: &str, pulls: &Arc<Pulls>) -> AdminRespo
         RemoveOutcome::NotCached => (StatusCode::NOT_FOUND, "no such task in the cache\n"),
         RemoveOutcome::Failed => (StatusCode::SERVICE_UNAVAILABLE, "the agent is stopping\n"),
     };
-    reply(status, TEXT_CONTENT_TYPE, text)
+    (status, text).into_response()
 }
 
 /// Removes a task from the caches of all members and reports the outcome.
@@ -93,7 +92,7 @@ pub(super) async fn remove_everywhere(
     pulls: &Arc<Pulls>,
     gossip: &Gossip,
     commander: &Commander,
-) -> AdminResponse {
+) -> Response {
     let Ok(task) = id_or_digest.parse::<TaskId>() else {
         return remove(id_or_digest, pulls).await;
     };
@@ -139,7 +138,7 @@ pub(super) async fn remove_everywhere(
         0 => StatusCode::NOT_FOUND,
         _ => StatusCode::OK,
     };
-    reply(status, TEXT_CONTENT_TYPE, text)
+    (status, text).into_response()
 }
 
 /// Lists all tasks that this node has at least partly.

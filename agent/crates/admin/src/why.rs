@@ -11,6 +11,7 @@ mod query;
 use std::sync::Arc;
 use std::time::Duration;
 
+use axum::response::{IntoResponse as _, Response};
 use darter_exchange::gossip::Member;
 use darter_exchange::questions::{Answerers, Question};
 use darter_exchange::reports::GetNodeReport;
@@ -20,7 +21,7 @@ use serde::{Deserialize, Serialize};
 pub use self::activity::{Miss, NodeActivity};
 pub use self::query::WhyQuery;
 use super::members;
-use super::response::{AdminResponse, TEXT_CONTENT_TYPE, json, reply};
+use super::response::json;
 use super::state::AdminState;
 
 /// The longest name that can be asked for. It is limited because the name is sent to every member.
@@ -66,19 +67,13 @@ pub fn parse_name(what: &str) -> Result<WhyQuery<'_>, String> {
 
 impl AdminState {
     /// Responds to `/api/v1/why`, whose query is `what=NAME`.
-    pub(super) async fn why(&self, url_query: Option<&str>) -> AdminResponse {
+    pub(super) async fn why(&self, url_query: Option<&str>) -> Response {
         let mut pairs = form_urlencoded::parse(url_query.unwrap_or_default().as_bytes());
         let what = pairs.find_map(|(key, value)| (key == "what").then_some(value));
         let what = what.unwrap_or_default();
         let query = match parse_name(&what) {
             Ok(query) => query,
-            Err(error) => {
-                return reply(
-                    StatusCode::BAD_REQUEST,
-                    TEXT_CONTENT_TYPE,
-                    format!("{error}\n"),
-                );
-            }
+            Err(error) => return (StatusCode::BAD_REQUEST, format!("{error}\n")).into_response(),
         };
         let mut view = WhyView::default();
         view.nodes.push(self.activity(&query).await);
