@@ -25,6 +25,7 @@ use darter_exchange::gossip::{Gossip, LEAVE_TIMEOUT};
 use darter_exchange::pull::Pulls;
 use darter_images::Images;
 use darter_metrics::Metrics;
+use darter_placement::keep::Keeper;
 use darter_proxy::{ListenerKind, Proxy, REQUEST_GAP_MAX};
 use darter_store::Store;
 use darter_tracker::NodeId;
@@ -178,6 +179,7 @@ pub(super) struct Backend {
     pub(super) tracker: Arc<GossipTracker>,
     pub(super) pulls: Arc<Pulls>,
     pub(super) images: Arc<Images>,
+    pub(super) keeper: Arc<Keeper>,
     pub(super) store: Arc<Store>,
     pub(super) node_loop: AbortOnDropHandle<()>,
     pub(super) tasks: AgentTasks,

@@ -48,6 +48,7 @@ use super::running::{
 use super::{epoch, housekeeping, known_members, seed, taint, wiring, zone};
 use darter_admin::{AdminState, History, Readiness, RuntimeConfigProblems, WebPageViewerPermits};
 use darter_placement::hold::{self, HoldStatus};
+use darter_placement::keep::Keeper;
 use darter_placement::preheat::{PreheatContext, Preheats};
 use darter_rollout::{make_room, rollback};
 
@@ -220,9 +221,17 @@ async fn start_backend(
         store.clone(),
         pulls.clone(),
         metrics.clone(),
-        transport_and_roster,
+        transport_and_roster.clone(),
     )
     .await;
+    let members = MemberClient::new(transport_and_roster);
+    let keeper = Keeper::new(
+        config,
+        images.clone(),
+        members,
+        store.clone(),
+        pulls.clone(),
+    );
     let backend = Backend {
         id: node_key.id(),
         metrics,
@@ -231,6 +240,7 @@ async fn start_backend(
         tracker,
         pulls,
         images,
+        keeper: keeper.into(),
         store,
         node_loop: AbortOnDropHandle::new(node_loop),
         tasks,
@@ -444,6 +454,7 @@ impl Backend {
             store: self.store.clone(),
             pulls: self.pulls.clone(),
             images: self.images.clone(),
+            keeper: self.keeper.clone(),
             preheats: Preheats::new(
                 PreheatContext {
                     proxy: proxy.clone(),
@@ -454,6 +465,7 @@ impl Backend {
                     member_queries: member_queries.clone(),
                     agent_ready_signal: readiness.cancelled_when_ready(),
                     images: self.images.clone(),
+                    keeper: self.keeper.clone(),
                     pulls: self.pulls.clone(),
                     store: self.store.clone(),
                 },
@@ -506,6 +518,7 @@ impl Backend {
         } = &self.tasks;
         let mut answerers = Answerers::default();
         self.images.register_answerers(&mut answerers);
+        self.keeper.register_answerers(&mut answerers);
         admin.hold.register_answerers(&mut answerers);
         admin.register_answerers(&mut answerers);
         let stream_server =
@@ -545,6 +558,9 @@ impl Backend {
         let evict_blobs = housekeeping::run(store.clone(), self.gossip(), tracker.clone());
         self.tasks.spawn_until_stop_peers(evict_blobs);
         self.tasks.spawn_until_stop_peers(self.images.clone().run());
+        let keeper = self.keeper.clone();
+        self.tasks
+            .spawn_until_stop_peers(async move { keeper.run().await });
         let remove_startup_taint = taint::remove_taint(config);
         let Some((gossip, discovery)) = self.gossip().zip(self.discovery.as_ref()) else {
             // Without a cluster secret, there is no cluster to wait for.

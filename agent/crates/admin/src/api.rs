@@ -108,7 +108,7 @@ async fn images(admin: Admin) -> Response {
 async fn stop_keeping_image(admin: Admin, Path(image): Path<String>) -> Response {
     match image.parse::<ImageName>() {
         Ok(name) => {
-            admin.images.stop_keeping(&name).await;
+            admin.keeper.release(&name).await;
             json(&json!({"released": name}))
         }
         Err(error) => error_response(StatusCode::BAD_REQUEST, &error.to_string()),

@@ -278,7 +278,7 @@ impl NodeHealth {
             registries_with_failed_sign_in: misses
                 .mirror_challenges
                 .hosts_with_failed_sign_in(MISS_WINDOW),
-            images_problem: admin.images.problem(),
+            images_problem: admin.keeper.problem().or_else(|| admin.images.problem()),
             hold_problem: admin.hold.problem(),
             credential_provider_problem: admin.proxy.credential_provider_problem(),
             mirrors_with_credentials: admin.metrics.runtime_requests.mirrors_with_credentials(),

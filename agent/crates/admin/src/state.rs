@@ -30,6 +30,7 @@ use super::history::History;
 use super::members::{MemberView, member_views};
 use super::runtime::RuntimeConfigProblems;
 use darter_placement::hold::HoldStatus;
+use darter_placement::keep::Keeper;
 use darter_placement::preheat::Preheats;
 
 /// The most browsers that can have the agent's web page open at once. Further ones are refused,
@@ -83,6 +84,7 @@ pub struct AdminState {
     pub pulls: Arc<Pulls>,
     /// Knows the cluster's images by name.
     pub images: Arc<Images>,
+    pub keeper: Arc<Keeper>,
     /// The preheats, both running and ended.
     pub preheats: Arc<Preheats>,
     /// The entries of the configuration's section `hold`, and their states on this node.

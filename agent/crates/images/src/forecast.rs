@@ -27,8 +27,8 @@ use darter_tracker::Digest;
 use serde::{Deserialize, Serialize};
 
 pub use self::gap::OfflineReadinessGap;
+use crate::attachment::is_attachment_name;
 use crate::image::ImageName;
-use crate::keep::is_attachment_name;
 
 /// The proxy's knowledge of where pulls go.
 pub trait PullRoutes: Sync {

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 
 /// The limit on the manifests and blobs of an image, counting all of its platforms that a node has.
 /// An image that reaches the limit is left out of the node's list of images.
-pub(crate) const CONTENTS_MAX: usize = 1024;
+pub const CONTENTS_MAX: usize = 1024;
 
 /// A manifest or a blob of an image.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -76,24 +76,25 @@ impl TaskFingerprint {
     }
 }
 
-/// An image for which a node has all manifests and blobs of at least one platform. Only in a
-/// `KeepOrder` may it have no contents.
+/// An image for which a node has all manifests and blobs of at least one platform. Only in an
+/// order to keep it may it have no contents.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Image {
-    pub(crate) name: ImageName,
+pub struct Image {
+    pub name: ImageName,
     /// When containerd assigned the name or, for an image that is known from facts, when the
-    /// registry last confirmed it. In a `KeepOrder` that an operator's command has given, it is the
+    /// registry last confirmed it. In an order that an operator's command has given, it is the
     /// time of that command. Of two images with the same name, the one with the later time replaces
     /// the other.
-    pub(crate) named_at: SystemTime,
+    pub named_at: SystemTime,
     /// Its manifests and blobs, starting with the *root*: the manifest or index that the name
     /// points to.
-    pub(crate) contents: Vec<ContentDescriptor>,
+    pub contents: Vec<ContentDescriptor>,
 }
 
 impl Image {
     /// Returns the root, or `None` if the image has no contents.
-    pub(crate) fn root(&self) -> Option<ContentDescriptor> {
+    #[must_use]
+    pub fn root(&self) -> Option<ContentDescriptor> {
         self.contents.first().copied()
     }
 
@@ -121,20 +122,6 @@ impl Image {
     }
 }
 
-/// A request that a number of nodes keep an image. The module `keep` describes how an order reaches
-/// those nodes.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct KeepOrder {
-    /// The image. It has no contents in an order that *releases* it, which means that no node is to
-    /// keep it any longer.
-    pub(crate) image: Image,
-    /// The number of nodes that are to keep the image. 0 releases it.
-    pub(crate) copies: u8,
-    /// Whether the order comes from a *rule*, which is the `keep` setting under `repositories`,
-    /// rather than from an operator's command.
-    pub(crate) is_by_rule: bool,
-}
-
 /// One line of a node's list of images.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct ImageSummary {
@@ -143,7 +130,7 @@ pub(crate) struct ImageSummary {
     pub(crate) digest: Digest,
     /// The total length of the image's manifests and blobs.
     pub(crate) bytes: u64,
-    /// Whether the node keeps the image because of a `KeepOrder`.
+    /// Whether the node keeps the image.
     pub(crate) is_kept: bool,
 }
 

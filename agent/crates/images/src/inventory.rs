@@ -113,6 +113,10 @@ impl Inventory {
         *lock(&self.kept) = images;
     }
 
+    pub(crate) fn kept_images(&self) -> Vec<Image> {
+        lock(&self.kept).clone()
+    }
+
     /// Returns a message that says why containerd cannot be queried, and how to fix that.
     pub(crate) fn containerd_problem(&self) -> Option<String> {
         lock(&self.containerd_problem).clone()

@@ -15,7 +15,7 @@
 //! 4. `search` finds an image on other nodes, with the messages in `questions`. `listing` lists all
 //!    images: those of the inventories, and those that `pulled` puts together from the `holdings`
 //!    (the complete tasks) of all nodes. `forecast` says what an outage would do to each image.
-//! 5. `keep` stores an image on a number of nodes.
+//! 5. `attachment` names signatures and the like after their images.
 //! 6. A `plan` lists the layers of one platform of an image. `unpack` has the [`extractor`], a
 //!    process of its own, write them into containerd's snapshots.
 //! 7. [`confirm`] asks registries for the manifests of the images that containerd has pulled
@@ -32,6 +32,7 @@ pub mod extractor;
 pub mod listed;
 pub mod manifest;
 
+mod attachment;
 mod containerd;
 mod content;
 mod copies;
@@ -39,7 +40,6 @@ mod forecast;
 mod holdings;
 mod image;
 mod inventory;
-mod keep;
 mod listing;
 mod migration;
 mod naming;
@@ -74,17 +74,15 @@ use futures_util::StreamExt as _;
 use futures_util::future::BoxFuture;
 use tokio::sync::watch;
 
+pub use attachment::attached_image_digest;
 pub use containerd::{containerd_version, cri};
 use content::NodeBlobs;
 pub use content::index_entries;
 pub use copies::{BlobCopies, OtherCopy};
 use forecast::kept::KeptImagesCheck;
 pub use forecast::{OfflineReadinessGap, OutageAudience, OutageForecast, PullRoute, PullRoutes};
-pub use image::{ContentDescriptor, ImageName, NameError};
-use image::{Image, KeepOrder};
+pub use image::{CONTENTS_MAX, ContentDescriptor, Image, ImageName, NameError};
 use inventory::Inventory;
-pub use keep::KeepError;
-use keep::Keeper;
 use listing::Lister;
 pub use listing::{ImageListing, ListedImage};
 pub use plan::{PlanError, UnpackPlan, UnpackState, own_architecture};
@@ -106,7 +104,6 @@ pub struct Images {
     metrics: Arc<Metrics>,
     inventory: Arc<Inventory>,
     search: ImageSearch,
-    keeper: Keeper,
     /// Sends requests to the other members.
     members: MemberClient,
     peer_probes: Arc<PeerProbes>,
@@ -121,7 +118,7 @@ pub struct Images {
 }
 
 impl Images {
-    /// Creates the service, blocking briefly to load the list of kept images. `peers` is `None` for
+    /// Creates the service. `peers` is `None` for
     /// an agent without the cluster's secret.
     pub async fn new(
         config: &Config,
@@ -164,13 +161,6 @@ impl Images {
             offline_problem: Mutex::default(),
             repositories: config.repositories.clone(),
             search: ImageSearch::new(inventory.clone(), members.clone()),
-            keeper: Keeper::new(
-                config,
-                inventory.clone(),
-                members.clone(),
-                store,
-                pulls.clone(),
-            ),
             peer_probes: PeerProbes::new(members.clone()).into(),
             unpacker: Unpacker::new(config, pulls.clone()),
             rollouts: Rollouts::new(
@@ -354,7 +344,7 @@ impl Images {
     pub async fn watch_offline_availability(&self, pull_routes: &dyn PullRoutes) {
         let check = KeptImagesCheck {
             repositories: &self.repositories,
-            keeper: &self.keeper,
+            inventory: &self.inventory,
             facts: self.facts(),
             search: &self.search,
             members: &self.members,
@@ -371,38 +361,58 @@ impl Images {
         BTreeMap::from_iter(self.members.query_all(UPSTREAMS_DOWN_TIMEOUT, ask).await)
     }
 
-    /// Orders `copies` nodes to keep one of this node's images until [`Self::stop_keeping`].
-    ///
-    /// # Errors
-    /// See [`KeepError`].
-    pub async fn keep(&self, name: &ImageName, copies: u8) -> Result<(), KeepError> {
-        self.keeper.keep(name, copies).await
+    /// Returns the image of this name, if this node has all of it.
+    pub async fn find_local(&self, name: &ImageName) -> Option<Image> {
+        self.inventory.find_by_exact_name(name).await
     }
 
-    /// Stops keeping an image. Its blobs stay cached until they are evicted normally.
-    pub async fn stop_keeping(&self, name: &ImageName) {
-        self.keeper.release(name).await;
+    /// Returns this node's images in the wanted repositories, each name once. An image that is
+    /// named by a digest is left out if its manifest belongs to another image of the repository. An
+    /// untagged attachment gets a tag that [`attached_image_digest`] parses.
+    pub async fn local_images(&self, is_repository_wanted: impl Fn(&str) -> bool) -> Vec<Image> {
+        let mut images = self.inventory.distinct_images(is_repository_wanted).await;
+        for image in &mut images {
+            if let Some(root) = image.root()
+                && image.name.tag().is_none()
+                && let Some(subject) = self.inventory.content.manifest_subject(root).await
+                && let Some(name) = attachment::attachment_name(&image.name, subject, root.digest)
+            {
+                image.name = name;
+            }
+        }
+        images
+    }
+
+    /// Waits until peers can get the blobs of an image that this node has only in its runtime.
+    pub async fn wait_until_shared(&self, image: &Image) {
+        self.inventory.wait_until_imported(image).await;
+    }
+
+    /// Sends a member the facts that it needs to serve an image in an outage.
+    pub async fn send_facts_to(&self, member: Member, image: &Image) {
+        recorded::send_facts_to(self.facts(), member, image).await;
+    }
+
+    /// Sets the images that this node keeps, which count among its own.
+    pub fn set_kept(&self, images: Vec<Image>) {
+        self.inventory.set_kept_images(images);
     }
 
     /// Describes a problem with containerd or with kept images that the operator must fix, and its
     /// remedy.
     #[must_use]
     pub fn problem(&self) -> Option<String> {
-        let problem = self
-            .inventory
-            .containerd_problem()
-            .or_else(|| self.keeper.problem());
+        let problem = self.inventory.containerd_problem();
         problem.or_else(|| lock(&self.offline_problem).clone())
     }
 
-    /// Runs the background work: keeping, unpacking, replicating and saving facts, and removing
+    /// Runs the background work: unpacking, replicating and saving facts, and removing
     /// grants older than 90 days for images that this node lacks. Never returns.
     pub fn run(self: Arc<Self>) -> BoxFuture<'static, ()> {
         Box::pin(async move {
             let facts = self.facts();
             let list_local_digests = || self.inventory.digests();
             tokio::join!(
-                self.keeper.run(),
                 self.rollouts.announce_images_being_pulled(),
                 self.unpacker.run(&self.rollouts),
                 facts.run_publish_loop(),
@@ -433,9 +443,6 @@ impl Images {
         });
         answerers.register(self, |images, _, ListUpstreamsDown| async move {
             images.metrics.outages.down_upstreams()
-        });
-        answerers.register(self, |images, _, order: KeepOrder| async move {
-            images.keeper.execute(order).await
         });
         answerers.register(self, |images, _, RolloutBegun(plan)| async move {
             images.rollouts.enqueue_if_new(&plan);

@@ -9,14 +9,14 @@ use darter_tracker::TaskId;
 use serde::{Deserialize, Serialize};
 
 use crate::image::{
-    ContentDescriptor, Image, ImageCopy, ImageName, KeepOrder, ManifestEntries, TaskFingerprint,
+    ContentDescriptor, Image, ImageCopy, ImageName, ManifestEntries, TaskFingerprint,
 };
 use crate::plan::{UnpackPlan, UnpackState};
 
 /// The most answers that are read from one member's list. The rest is ignored.
 const LISTED_MAX: usize = 16384;
 
-/// How long a member may be silent while it keeps or unpacks an image.
+/// How long a member may be silent while it unpacks an image.
 const WORK_SILENCE_MAX: Duration = Duration::from_secs(10);
 
 /// Has a member look on its own node for the image of a tag, or the image that contains a digest.
@@ -74,28 +74,6 @@ pub(crate) struct ListUpstreamsDown;
 impl Question for ListUpstreamsDown {
     const NAME: &str = "list upstreams down";
     type Answer = Vec<DownUpstream>;
-}
-
-/// The work goes on if the asker dies, because the new copy may replace the asker's.
-impl Question for KeepOrder {
-    const NAME: &str = "keep image";
-    const SILENCE_TIMEOUT: Duration = WORK_SILENCE_MAX;
-    type Answer = KeepReply;
-}
-
-/// A member's reply to a [`KeepOrder`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum KeepReply {
-    /// The member has carried out the order.
-    Done,
-    /// The order is void, because the member has a newer order for the image's name. A rule's order
-    /// is also void if the member has an operator's order for the same image. And a rule keeps only
-    /// a repository's newest `IMAGES_PER_RULE_MAX` images, so its order for an older image is void
-    /// too.
-    Superseded,
-    /// The member has no space, can store no further orders, or could not fetch the blobs. A rule's
-    /// order also fails if the member's own `keep` setting differs from that rule.
-    Failed,
 }
 
 /// Has a member unpack an image. The answers are the series of its states.

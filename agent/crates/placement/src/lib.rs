@@ -3,4 +3,6 @@
 //! This crate is internal: its items may change in any release.
 
 pub mod hold;
+pub mod keep;
 pub mod preheat;
+mod ranking;

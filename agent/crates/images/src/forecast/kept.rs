@@ -20,7 +20,7 @@ use tokio::time::{Instant, sleep};
 
 use super::{Forecaster, LocatedImage, OfflineReadinessGap, PullRoutes};
 use crate::image::{Image, ImageName};
-use crate::keep::Keeper;
+use crate::inventory::Inventory;
 use crate::search::ImageSearch;
 
 /// How often a node looks at its own facts.
@@ -34,7 +34,7 @@ const QUERY_DELAY_PER_PEER: Duration = Duration::from_secs(1);
 /// Runs the health check for the kept images.
 pub(crate) struct KeptImagesCheck<'a> {
     pub(crate) repositories: &'a RepositoryPolicies,
-    pub(crate) keeper: &'a Keeper,
+    pub(crate) inventory: &'a Inventory,
     pub(crate) facts: &'a FactStore,
     pub(crate) search: &'a ImageSearch,
     pub(crate) members: &'a MemberClient,
@@ -49,9 +49,8 @@ impl KeptImagesCheck<'_> {
         loop {
             sleep(LOCAL_CHECK_INTERVAL).await;
             let mut images: Vec<_> = self
-                .keeper
-                .images()
-                .await
+                .inventory
+                .kept_images()
                 .into_iter()
                 .filter_map(to_located_image)
                 .collect();

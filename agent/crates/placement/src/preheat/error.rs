@@ -90,7 +90,7 @@ pub(crate) enum FetchError {
     },
     /// The image is cached here, but could not be pinned on the requested number of nodes.
     #[error(transparent)]
-    Keep(#[from] darter_images::KeepError),
+    Keep(#[from] crate::keep::KeepError),
     /// The image is cached, but some nodes have failed to unpack it into containerd's snapshots.
     /// The text names those nodes.
     #[error("it is cached, but not unpacked on {0}")]

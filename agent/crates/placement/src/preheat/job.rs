@@ -152,7 +152,8 @@ pub struct PreheatContext {
     /// Signals that the agent is ready: it has joined the cluster, or has found no member to join.
     /// Preheats wait for this token's cancellation before they download anything.
     pub agent_ready_signal: CancellationToken,
-    /// Keeps and unpacks images.
+    pub keeper: Arc<crate::keep::Keeper>,
+    /// Unpacks images.
     pub images: Arc<Images>,
     /// Looks up which downloads the cache has.
     pub pulls: Arc<Pulls>,
@@ -401,7 +402,7 @@ impl PreheatJob {
         context.check_still_cached(&tasks).await?;
         progress.done_node_count.store(1, Ordering::Relaxed);
         if let Some((name, copies)) = &self.keep {
-            members::keep(&context.images, member_queries, name, *copies).await?;
+            members::keep(&context.keeper, member_queries, name, *copies).await?;
         }
         let (members_with_content, others_fetch_result) = match &self.other_nodes {
             Some((commander, nodes)) => {

@@ -8,9 +8,11 @@
 use darter_exchange::command::{CommandReport, Commander};
 use darter_exchange::gossip::Member;
 use darter_exchange::reports::MemberQueries;
-use darter_images::{ImageName, Images, KeepError, UnpackPlan, UnpackState};
+use darter_images::{ImageName, Images, UnpackPlan, UnpackState};
 use darter_tracker::TaskId;
 use futures_util::future::join_all;
+
+use crate::keep::{KeepError, Keeper};
 
 /// The most repetitions of a command. After them, its failure is final.
 const REPEATS_MAX: usize = 8;
@@ -58,17 +60,17 @@ pub(super) async fn tell_to_fetch(
 /// new member, such as a successor, has appeared meanwhile. It is not repeated if a later command
 /// to keep or release the image has superseded it.
 pub(super) async fn keep(
-    images: &Images,
+    keeper: &Keeper,
     member_queries: Option<&MemberQueries>,
     name: &ImageName,
     copies: u8,
 ) -> Result<(), KeepError> {
     let Some(member_queries) = member_queries else {
-        return images.keep(name, copies).await;
+        return keeper.keep(name, copies).await;
     };
     for _ in 0..REPEATS_MAX {
         let members_before = member_queries.wait_for_roster_after_restarts().await;
-        let Err(error) = images.keep(name, copies).await else {
+        let Err(error) = keeper.keep(name, copies).await else {
             return Ok(());
         };
         if let KeepError::Unanswered { silent, .. } = &error {
@@ -88,7 +90,7 @@ pub(super) async fn keep(
             return Err(error);
         }
     }
-    images.keep(name, copies).await
+    keeper.keep(name, copies).await
 }
 
 /// Commands `node` to unpack the image that `plan` describes. A `node` of `None` stands for this

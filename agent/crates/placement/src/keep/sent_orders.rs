@@ -5,10 +5,10 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
 
+use darter_images::{Image, ImageName, attached_image_digest};
 use darter_tracker::Digest;
 
-use super::ledger::{IMAGES_PER_RULE_MAX, attached_image_digest};
-use crate::image::{Image, ImageName};
+use super::ledger::IMAGES_PER_RULE_MAX;
 
 /// An order is sent again once the image's `named_at` has advanced by this much, so that the
 /// keepers know that the image is still in use. `named_at` is the time at which containerd assigned
@@ -98,7 +98,7 @@ fn image_key(image: &Image) -> (ImageName, Option<Digest>) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::image::ContentDescriptor;
+    use darter_images::ContentDescriptor;
 
     /// Returns the tags of the images whose orders are due. Each image is given as its tag, its
     /// `named_at` in seconds, and the number of its manifests and blobs.

@@ -13,7 +13,7 @@ use darter_tracker::Role;
 /// The order within a zone comes from a rendezvous hash of the repository and the member's address.
 /// The hash does not use the member's ID, which changes with each restart. All images of a
 /// repository get the same ranking of nodes, because those images share layers.
-pub(super) fn rank(repository: &str, members: impl IntoIterator<Item = Member>) -> Vec<Member> {
+pub(crate) fn rank(repository: &str, members: impl IntoIterator<Item = Member>) -> Vec<Member> {
     let mut members: Vec<Member> = members.into_iter().collect();
     let rendezvous_hash = |member: &Member| {
         *blake3::hash(format!("{repository} {}", member.peer_address).as_bytes()).as_bytes()

@@ -14,11 +14,11 @@ use std::io;
 use std::path::Path;
 
 use darter_facts::saved;
+use darter_images::{CONTENTS_MAX, Image, ImageName, attached_image_digest};
 use darter_store::SavedFile;
 use darter_tracker::{Digest, TaskId};
 
-use crate::image::{CONTENTS_MAX, Image, ImageName, KeepOrder};
-use crate::questions::KeepReply;
+use super::question::{KeepOrder, KeepReply};
 
 const FILE: SavedFile = SavedFile {
     name: "kept",
@@ -174,40 +174,6 @@ impl KeepLedger {
     }
 }
 
-/// If `name` is that of an attachment, returns the digest of the image that it describes. The tag
-/// of such a name is `sha256-HEX`, as in the distribution specification's referrers tag schema.
-/// cosign adds a suffix such as `.sig`.
-pub(super) fn attached_image_digest(name: &ImageName) -> Option<Digest> {
-    let digest = name.tag()?.split('.').next()?;
-    digest.replacen('-', ":", 1).parse().ok()
-}
-
-/// Makes up a name in the repository of `name` for an untagged attachment, with a tag that
-/// [`attached_image_digest`] parses. `attachment` is the digest of its manifest. `subject` is the
-/// digest of the image that it describes, from that manifest's field `subject`.
-pub(super) fn attachment_name(
-    name: &ImageName,
-    subject: Digest,
-    attachment: Digest,
-) -> Option<ImageName> {
-    let algorithm = subject.algorithm();
-    let hex = subject.hex();
-    let attachment = attachment.hex();
-    let tag = format!("{algorithm}-{hex}.{}", &attachment[..12]);
-    ImageName::new(name.registry(), name.repository_path(), &tag)
-}
-
-/// Returns whether [`attachment_name`] has made up this name for the manifest `attachment`.
-pub(crate) fn is_attachment_name(name: &ImageName, attachment: Digest) -> bool {
-    let Some((prefix, _)) = name.tag().and_then(|tag| tag.split_once('.')) else {
-        return false;
-    };
-    let Ok(subject) = prefix.replacen('-', ":", 1).parse() else {
-        return false;
-    };
-    attachment_name(name, subject, attachment).as_ref() == Some(name)
-}
-
 /// Returns the order that results from two orders for one name, or `None` if `existing` supersedes
 /// `new`. For the same image, a command outranks a rule. Otherwise the later order wins, unless
 /// both agree on the image and the copies, in which case they are merged.
@@ -242,7 +208,7 @@ mod tests {
 
     use super::KeepReply::{Done, Superseded};
     use super::*;
-    use crate::image::ContentDescriptor;
+    use darter_images::ContentDescriptor;
 
     /// Returns an order from a rule, made at the Unix time `second`. Each of `digest_bytes` stands
     /// for one manifest or blob, whose digest repeats that byte. The first is the image's root.

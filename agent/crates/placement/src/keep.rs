@@ -4,7 +4,7 @@
 //! operator's command, or from a *rule*, which is the `keep` setting of a repository. A *release*
 //! is an order for zero copies, which ends the keeping of that image.
 //!
-//! All members rank the nodes the same way (`placement`). Each node that has an order periodically
+//! All members rank the nodes the same way (`ranking`). Each node that has an order periodically
 //! *places* it: it sends the order to the nodes in rank order, until enough nodes have replied that
 //! they keep the image. If those keepers do not include the sending node, it drops the order from
 //! its *ledger*, which is the list of its orders in the cache directory (see the module `ledger`).
@@ -13,7 +13,7 @@
 //! The module `sent_orders` remembers which orders from rules this node has already sent.
 
 mod ledger;
-mod placement;
+mod question;
 mod sent_orders;
 
 use std::net::SocketAddr;
@@ -25,19 +25,17 @@ use darter_common::readable::abbreviated_list;
 use darter_config::{Config, RepositoryPolicies};
 use darter_exchange::gossip::Member;
 use darter_exchange::pull::Pulls;
-use darter_exchange::questions::MemberClient;
+use darter_exchange::questions::{Answerers, MemberClient};
+use darter_images::{ContentDescriptor, Image, ImageName, Images};
 use darter_store::Store;
 use futures_util::FutureExt as _;
 use futures_util::future::join_all;
 use tokio::time::{Instant, sleep};
 
-use crate::image::{ContentDescriptor, Image, ImageName, KeepOrder};
-use crate::inventory::Inventory;
-use crate::questions::KeepReply;
-use crate::recorded;
-pub(crate) use ledger::is_attachment_name;
-use ledger::{KeepLedger, attachment_name};
-use sent_orders::SentKeepOrders;
+use self::ledger::KeepLedger;
+use self::question::{KeepOrder, KeepReply};
+use self::sent_orders::SentKeepOrders;
+use crate::ranking;
 
 /// How often a node checks for new images and membership changes.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
@@ -106,9 +104,9 @@ pub enum KeepError {
 }
 
 /// Issues and carries out orders to keep images. Each node has one.
-pub(crate) struct Keeper {
+pub struct Keeper {
     repositories: RepositoryPolicies,
-    inventory: Arc<Inventory>,
+    images: Arc<Images>,
     members: MemberClient,
     store: Arc<Store>,
     pulls: Arc<Pulls>,
@@ -122,9 +120,10 @@ pub(crate) struct Keeper {
 }
 
 impl Keeper {
-    pub(crate) fn new(
+    /// Reads the ledger, and pins its images. Blocks briefly.
+    pub fn new(
         config: &Config,
-        inventory: Arc<Inventory>,
+        images: Arc<Images>,
         members: MemberClient,
         store: Arc<Store>,
         pulls: Arc<Pulls>,
@@ -133,10 +132,10 @@ impl Keeper {
         let mut ledger = KeepLedger::read(store.path());
         ledger.apply_rules(|name| repositories.policy(name.qualified_repository()).kept_copies);
         store.replace_kept_image_pins(ledger.blobs().into_keys().collect());
-        inventory.set_kept_images(ledger.images());
+        images.set_kept(ledger.images());
         Self {
             repositories,
-            inventory,
+            images,
             members,
             store,
             pulls,
@@ -147,7 +146,7 @@ impl Keeper {
     }
 
     /// Returns the message about an order that has too few keepers, or that this node has declined.
-    pub(crate) fn problem(&self) -> Option<String> {
+    pub fn problem(&self) -> Option<String> {
         let declined = lock(&self.last_declined)
             .as_ref()
             .filter(|(_, declined_at)| declined_at.elapsed() < DECLINED_REPORT_TTL)
@@ -160,14 +159,16 @@ impl Keeper {
         lock(&self.too_few_keepers_message).clone().or(declined)
     }
 
-    /// Returns the images that this node keeps.
-    pub(crate) async fn images(&self) -> Vec<Image> {
-        self.ledger.lock().await.images()
+    /// Has this node carry out the orders of other members.
+    pub fn register_answerers(self: &Arc<Self>, answerers: &mut Answerers) {
+        answerers.register(self, |keeper, _, order: KeepOrder| async move {
+            keeper.execute(order).await
+        });
     }
 
     /// Carries out a command to keep one of this node's images on `copies` nodes.
     pub(crate) async fn keep(&self, name: &ImageName, copies: u8) -> Result<(), KeepError> {
-        let image = self.inventory.find_by_exact_name(name).await;
+        let image = self.images.find_local(name).await;
         let image = image.ok_or_else(|| KeepError::NotHere(name.clone()))?;
         // `named_at` is normally the time at which the image got its name. It also decides which of
         // two orders for one name is the later one, so it is set to the time of the command.
@@ -185,7 +186,7 @@ impl Keeper {
     /// Sends a release to all members. A keeper that misses the release finds out when it next
     /// sends its own order to the other keepers, which reply that the order is superseded. An
     /// image's only keeper cannot find out in that way.
-    pub(crate) async fn release(&self, name: &ImageName) {
+    pub async fn release(&self, name: &ImageName) {
         let image = Image {
             name: name.clone(),
             named_at: SystemTime::now(),
@@ -206,7 +207,7 @@ impl Keeper {
     /// Places the orders that rules require. In each *round*, it places all of this node's orders
     /// again. A round begins when the members change, or [`ROUND_INTERVAL`] after the last round.
     /// Never returns.
-    pub(crate) async fn run(&self) {
+    pub async fn run(&self) {
         let mut sent_orders = SentKeepOrders::default();
         // The orders that have found too few keepers, and are retried in the next round.
         let mut unplaced: Vec<KeepOrder> = Vec::new();
@@ -260,21 +261,7 @@ impl Keeper {
     /// `named_at` has advanced by a minute, or past that of another image in the repository.
     async fn due_rule_orders(&self, sent_orders: &mut SentKeepOrders) -> Vec<KeepOrder> {
         let is_kept = |repository: &str| self.copies_by_rule(repository) > 0;
-        // Each name occurs once. An image that is named by a digest is left out if its manifest
-        // belongs to another image of the repository.
-        let mut images = self.inventory.distinct_images(is_kept).await;
-        // An *attachment* is an artifact, such as a signature, whose top manifest (`root`) names
-        // another image as its OCI `subject`. An untagged attachment gets a made-up tag, from which
-        // the keepers can tell the image that it belongs to.
-        for image in &mut images {
-            if let Some(root) = image.root()
-                && image.name.tag().is_none()
-                && let Some(subject) = self.inventory.content.manifest_subject(root).await
-                && let Some(name) = attachment_name(&image.name, subject, root.digest)
-            {
-                image.name = name;
-            }
-        }
+        let images = self.images.local_images(is_kept).await;
         let order_for = |image: Image| KeepOrder {
             copies: self.copies_by_rule(image.name.qualified_repository()),
             image,
@@ -314,7 +301,7 @@ impl Keeper {
     async fn place(&self, order: &KeepOrder) -> Result<(), KeepError> {
         // The keepers may need blobs that this node has only in its runtime. Peers can get those
         // only after their import into the cache.
-        self.inventory.wait_until_imported(&order.image).await;
+        self.images.wait_until_shared(&order.image).await;
         let name = order.image.name.clone();
         let copies = usize::from(order.copies);
         let mut candidates = self
@@ -366,7 +353,7 @@ impl Keeper {
         let Some(roster) = self.members.roster() else {
             return vec![None];
         };
-        let ranked = placement::rank(
+        let ranked = ranking::rank(
             name.qualified_repository(),
             roster.other_members.values().copied().chain([roster.me]),
         );
@@ -384,7 +371,7 @@ impl Keeper {
                 let reply = self.members.ask(member, order).await.ok();
                 if reply == Some(KeepReply::Done) {
                     // The keeper needs the facts about the image to serve it in an outage.
-                    recorded::send_facts_to(&self.inventory.facts, member, &order.image).await;
+                    self.images.send_facts_to(member, &order.image).await;
                 }
                 reply
             }
@@ -394,7 +381,7 @@ impl Keeper {
 
     /// Fetches the blobs of an order, and then records the order in the ledger. Any earlier orders
     /// that the new order replaces stay in force until then.
-    pub(crate) async fn execute(&self, order: KeepOrder) -> KeepReply {
+    async fn execute(&self, order: KeepOrder) -> KeepReply {
         // An order from a rule must match this node's own `keep` setting. Otherwise nodes would
         // keep passing around the orders of a rule that the operator has removed.
         if order.is_by_rule
@@ -467,7 +454,7 @@ impl Keeper {
         if next_ledger == *ledger {
             return;
         }
-        self.inventory.set_kept_images(next_ledger.images());
+        self.images.set_kept(next_ledger.images());
         *ledger = next_ledger;
         if let Err(error) = ledger.write(self.store.path()).await {
             tracing::warn!(
