@@ -95,7 +95,7 @@ hold: {}
 #    source: hf://org/model     # or an image, or a file's URL
 #    include: ["*.json", "*.safetensors"]   # patterns as for `hf download`; defaults to all files
 #    exclude: ["original/*"]
-#    nodes: gpu=a100            # labels; defaults to all nodes
+#    nodes: gpu=a100            # labels, or a number of nodes; defaults to all nodes
 #    secret: hf                 # in this namespace, with the key token, or an image pull Secret
 #    namespaces: [serving]      # each gets the folder as the read-only claim darter-llama
 

@@ -47,9 +47,10 @@ use super::running::{
 };
 use super::{epoch, housekeeping, known_members, seed, taint, wiring, zone};
 use darter_admin::{AdminState, History, Readiness, RuntimeConfigProblems, WebPageViewerPermits};
+use darter_placement::Reconciler;
 use darter_placement::hold::{self, HoldStatus};
 use darter_placement::keep::Keeper;
-use darter_placement::preheat::{PreheatContext, Preheats};
+use darter_placement::preheat::Preheats;
 use darter_rollout::{make_room, rollback};
 
 /// The interval between attempts to start, while another process has the cache locked or a port
@@ -151,7 +152,7 @@ pub(super) async fn start(
         let proxy = proxy.clone();
         backend
             .tasks
-            .spawn_until_stop_peers(async move { confirmer.run(&*proxy).await });
+            .spawn_until_stop_peers(async move { confirmer.run(&**proxy.fetcher()).await });
     }
     Ok(RunningAgent {
         setup: setup.clone(),
@@ -456,9 +457,8 @@ impl Backend {
             images: self.images.clone(),
             keeper: self.keeper.clone(),
             preheats: Preheats::new(
-                PreheatContext {
+                Arc::new(Reconciler {
                     proxy: proxy.clone(),
-                    hub: config.endpoints.hf.clone(),
                     commander: commander.clone(),
                     node_name: config.node.name.clone(),
                     member_names: member_names.clone(),
@@ -468,7 +468,7 @@ impl Backend {
                     keeper: self.keeper.clone(),
                     pulls: self.pulls.clone(),
                     store: self.store.clone(),
-                },
+                }),
                 client_tasks.clone(),
                 stop_clients.clone(),
             ),
@@ -536,7 +536,7 @@ impl Backend {
             &setup.config,
             is_list_from_config_map,
             admin.hold.clone(),
-            admin.preheats.context().clone(),
+            admin.preheats.reconciler().clone(),
             // Blocking work on the disk is spawned among these tokio tasks, so that a stopping
             // agent waits for it.
             self.tasks.peer_tasks.clone(),

@@ -24,9 +24,10 @@ use tokio::time::{Instant, sleep};
 
 use super::docker_credentials;
 use darter_common::headers::basic_authorization;
+use darter_placement::NodeUnpack;
 use darter_placement::preheat::{
-    AGENT_STOPPED_MESSAGE, CANCELLED_MESSAGE_SUFFIX, NodeUnpack, PreheatError, PreheatKind,
-    PreheatPhase, PreheatReply, PreheatRequest, PreheatStatus,
+    AGENT_STOPPED_MESSAGE, CANCELLED_MESSAGE_SUFFIX, PreheatError, PreheatKind, PreheatPhase,
+    PreheatReply, PreheatRequest, PreheatStatus,
 };
 
 /// The interval between progress polls.

@@ -3,6 +3,8 @@
 mod config_map;
 mod hub;
 mod mounts;
+mod numbers;
+mod order;
 mod pull_secret;
 mod revisions;
 mod rights;

@@ -10,8 +10,13 @@
 {{- if and (or ($entry).namespaces ($entry).folder) (not (contains "://" (toString ($entry).source))) }}
 {{- fail (printf "hold.%s: an image cannot be a folder, and a model begins with hf://" $name) }}
 {{- end }}
-{{- if not (regexMatch (printf "^(all|%s(,%s)*)$" $condition $condition) (($entry).nodes | default "all")) }}
-{{- fail (printf "hold.%s.nodes is %q: write all, or conditions with =, !=, in and notin" $name $entry.nodes) }}
+{{- $nodes := toString (dig "nodes" "all" ($entry | default dict)) }}
+{{- $isByNumber := regexMatch "^([1-9]|1[0-6])(,|$)" $nodes }}
+{{- if not (regexMatch (printf "^(all|([1-9]|1[0-6]|%s)(,%s)*)$" $condition $condition) $nodes) }}
+{{- fail (printf "hold.%s.nodes is %q: write all, a number up to 16, or conditions with =, !=, in and notin" $name $nodes) }}
+{{- end }}
+{{- if and $isByNumber (or $entry.unpack $entry.namespaces) }}
+{{- fail (printf "hold.%s: unpack and namespaces are for the nodes that run the pods, so select those by their labels, and not by a number" $name) }}
 {{- end }}
 {{- $patterns := concat (($entry).include | default list) (($entry).exclude | default list) }}
 {{- if gt (len $patterns) 256 }}

@@ -493,7 +493,8 @@ pub(super) const KEYS: &[KeyDefinition] = &[
         "{}",
         "Up to 64 named images, models and files that nodes fetch and hold (docs/hold.md). source: \
          an image, hf://ORG/MODEL or a URL. include, exclude: lists of patterns that select a \
-         model's files, as for `hf download`. nodes: all, or labels such as gpu=a100,zone=a. \
+         model's files, as for `hf download`. nodes: all, labels such as gpu=a100,zone=a, or a \
+         number of nodes, which labels may follow, as in 2,pool=system. \
          login_file: a file with USER:PASSWORD, a token, or docker's config.json. folder: a model \
          or file appears in cache.folders. unpack: an image is unpacked. refresh: how often each \
          node looks for a new revision (default: 10m). keep_old: how long an old revision of a \

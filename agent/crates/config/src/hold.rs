@@ -6,6 +6,7 @@
 //! whole configuration invalid.
 
 use std::path::PathBuf;
+use std::str::FromStr;
 use std::time::Duration;
 
 use darter_common::image::ImageReference;
@@ -15,7 +16,7 @@ use darter_common::url::has_clear_host;
 use http::Uri;
 
 use super::read::{TreeReader, join_key_path};
-use super::{quantity, scalar};
+use super::{KEPT_COPIES_MAX, quantity, scalar};
 
 /// The maximum number of entries, chosen so that a node can report the state of every entry in one
 /// message to another member.
@@ -59,7 +60,7 @@ pub struct HoldEntry {
     pub source: String,
     /// Selects the files of a model that the nodes must have.
     pub patterns: FilePatterns,
-    /// The label selector for the nodes, as written.
+    /// The key `nodes`, as written.
     pub node_selector: String,
     /// The file with the credentials for the source's upstream.
     pub login_file: Option<PathBuf>,
@@ -92,6 +93,35 @@ pub enum HoldSource {
     Model(Model),
     /// A file.
     File(Uri),
+}
+
+/// An entry's parsed `nodes`: a label selector, a number, or a number and a selector.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct HoldNodes {
+    /// How many of the nodes with these labels hold the entry. With `None`, all of them do.
+    pub count: Option<u8>,
+    pub labels: LabelSelector,
+}
+
+impl FromStr for HoldNodes {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let (first, rest) = text.split_once(',').unwrap_or((text, "all"));
+        let (count, labels) = match first.trim().parse::<i64>().map(u8::try_from) {
+            Ok(Ok(count @ 1..=KEPT_COPIES_MAX)) => (Some(count), rest),
+            Ok(_) => {
+                return Err(format!(
+                    "nodes: a number must be from 1 to {KEPT_COPIES_MAX}"
+                ));
+            }
+            Err(_) => (None, text),
+        };
+        let labels = labels
+            .parse()
+            .map_err(|error| format!("nodes: {error}, or a number"))?;
+        Ok(Self { count, labels })
+    }
 }
 
 impl HoldEntry {
@@ -132,14 +162,20 @@ impl HoldEntry {
         }
     }
 
-    /// Parses the selector for the nodes.
+    /// Parses `nodes`, and checks that the entry's other settings suit it.
     ///
     /// # Errors
     /// Returns a message for the operator.
-    pub fn selector(&self) -> Result<LabelSelector, String> {
-        self.node_selector
-            .parse()
-            .map_err(|error| format!("nodes: {error}"))
+    pub fn nodes(&self) -> Result<HoldNodes, String> {
+        let nodes: HoldNodes = self.node_selector.parse()?;
+        if nodes.count.is_some() && (self.unpack || !self.namespaces.is_empty()) {
+            return Err(
+                "nodes: unpack and namespaces are for the nodes that run the pods, so \
+                        select those by their labels, and not by a number"
+                    .to_owned(),
+            );
+        }
+        Ok(nodes)
     }
 }
 
@@ -211,7 +247,7 @@ pub(super) fn read(reader: &mut TreeReader<'_>, warnings: &mut Vec<String>) -> V
                 .unwrap_or(REFRESH_DEFAULT),
             keep_old: reader.field(map, &path, "keep_old", quantity::duration),
         };
-        if let Err(problem) = entry.parsed_source().and(entry.selector()) {
+        if let Err(problem) = entry.parsed_source().and(entry.nodes()) {
             warnings.push(format!("{path} cannot work: {problem}"));
         }
         entries.push(entry);
@@ -262,6 +298,9 @@ mod tests {
             ("source: 'hf://a/b', unpack: true", "for images"),
             ("source: alpine, exclude: ['*.bin']", "for models"),
             ("source: alpine, nodes: gpu", "nodes: expected `all`"),
+            ("source: alpine, nodes: 0", "a number must be from 1"),
+            ("source: alpine, nodes: '2,gpu'", "nodes: expected `all`"),
+            ("source: alpine, nodes: 2, unpack: true", "not by a number"),
         ] {
             let config = parse(&format!("a: {{{entry}}}, b: {{source: alpine}}")).unwrap();
             let warnings = config.warnings.join("\n");

@@ -4,16 +4,16 @@
 //! a node if its `nodes` match that node's labels. A *revision* is one version of its content, such
 //! as a model's commit.
 //!
-//! Each agent acts alone, as a client of its own HTTP server, with the entry's credentials. The
+//! Each selected node gives the reconciler an order of its own, with the entry's credentials. The
 //! nodes share their downloads through the swarm, so the upstream sends each blob once.
 //!
 //! | module | purpose |
 //! |---|---|
 //! | `entry` | the loop that fetches, checks and refreshes one entry |
-//! | `context` | the state that all entries share, and their errors |
-//! | `labels` | decides whether an entry selects this node |
+//! | `context` | the state that all entries share |
+//! | `selection`, `labels` | decide whether an entry selects this node |
 //! | `credentials` | reads an entry's credentials |
-//! | `model`, `resume` | fetch a model's revision; request only the files that are missing |
+//! | `resume` | requests only the files of a revision that are missing |
 //! | `cached` | holds an image, or an entry that wants no folder, by pinning it in the cache |
 //! | `folder`, `download` | hold an entry as a folder; write one of its files |
 //! | `disk`, `record` | the layout of the folders on disk; what an entry has fetched |
@@ -31,11 +31,11 @@ mod entry;
 mod folder;
 mod labels;
 mod list;
-mod model;
 mod mounts;
 pub mod question;
 mod record;
 mod resume;
+mod selection;
 mod status;
 mod upkeep;
 mod view;
@@ -54,12 +54,11 @@ use self::entry::HeldEntry;
 use self::mounts::MountTableSource;
 pub use self::status::{HoldList, HoldStatus};
 pub use self::view::{EntryView, collect_entry_views};
-use crate::preheat::PreheatContext;
+use crate::reconciler::Reconciler;
 
 /// Maintains the entries for as long as the returned future is polled, and removes those that are
 /// no longer listed. Blocking work on the disk is spawned on `disk_jobs`, so that this agent can
-/// wait for that work to end before its successor starts. Entries are downloaded in the same way as
-/// preheats, through `preheat_context`.
+/// wait for that work to end before its successor starts.
 ///
 /// If the list of entries comes from a mounted ConfigMap, unlisted entries are not removed at the
 /// start, but only once the agent has read the ConfigMap again. The reason is that this agent may
@@ -70,12 +69,12 @@ pub fn run(
     config: &Config,
     is_list_from_config_map: bool,
     status: Arc<HoldStatus>,
-    preheat_context: PreheatContext,
+    reconciler: Arc<Reconciler>,
     disk_jobs: TaskTracker,
 ) -> impl Future<Output = ()> + Send + use<> {
     let root = config.cache.held_folders_dir.clone();
     let root = root.unwrap_or_else(|| config.cache.dir.join("folders"));
-    let store = preheat_context.store.clone();
+    let store = reconciler.store.clone();
     // Evicts blobs from the cache, to free `bytes` for a folder on the same file system.
     let evict_from_cache =
         move |directory: &Path, bytes| store.evict_for_directory(directory, bytes);
@@ -87,7 +86,7 @@ pub fn run(
         mount_table,
     );
     let scrub_interval = config.cache.scrub_interval;
-    let context = Arc::new(HoldContext::new(preheat_context, status, disk, disk_jobs));
+    let context = Arc::new(HoldContext::new(reconciler, status, disk, disk_jobs));
     // `status.wanted` has the newest list, and `status.entries()` returns the list that is
     // currently applied.
     let mut wanted_list = context.status.wanted.subscribe();

@@ -35,17 +35,13 @@ use tokio::time::{Instant, sleep};
 use self::ledger::KeepLedger;
 use self::question::{KeepOrder, KeepReply};
 use self::sent_orders::SentKeepOrders;
-use crate::ranking;
+use crate::ranking::{self, STAND_INS_MAX};
 
 /// How often a node checks for new images and membership changes.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
 
 /// How often a node sends its orders again while the members stay the same.
 const ROUND_INTERVAL: Duration = Duration::from_secs(60);
-
-/// The number of nodes that may refuse an order or not reply, before the order is deferred to the
-/// next round (see [`Keeper::run`]).
-const REFUSALS_MAX: usize = 16;
 
 /// The number of attempts to pull one blob, a second apart. A peer that has the blob only in its
 /// runtime must hash the blob before it can share it. That hashing may still be in progress.
@@ -307,7 +303,7 @@ impl Keeper {
         let mut candidates = self
             .candidates(&name)
             .into_iter()
-            .take(copies + REFUSALS_MAX);
+            .take(copies + STAND_INS_MAX);
         let mut keepers = Vec::new();
         let mut silent = Vec::new();
         while keepers.len() < copies {
@@ -353,6 +349,7 @@ impl Keeper {
         let Some(roster) = self.members.roster() else {
             return vec![None];
         };
+        // The images of a repository share layers, and so get the same nodes.
         let ranked = ranking::rank(
             name.qualified_repository(),
             roster.other_members.values().copied().chain([roster.me]),

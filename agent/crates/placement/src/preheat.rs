@@ -2,43 +2,35 @@
 //! peer-to-peer system for images. The registry Harbor requests a preheat when an image is pushed,
 //! and `darter preheat` does so on demand.
 //!
-//! A preheat's requests take the proxy's pipeline, so they are authorized and served like any
-//! client's. The data stays in the cache. Other nodes fetch it from there: immediately if the
-//! preheat selects those nodes, otherwise on demand.
+//! A preheat is an order that ends. Its data stays in the cache, from which other nodes fetch it:
+//! immediately if the preheat selects those nodes, otherwise on demand.
 //!
-//! The HTTP API is in `admin::preheats`, and `status` has its responses. `job` runs one preheat.
-//! `image`, `model` and `file_body` download the content, and `client` sends their requests to the
-//! proxy. `members` tells other nodes to fetch the content too, and `unpack` tells nodes to unpack
-//! an image.
+//! `request` turns a request into an order, and `status` has the responses. This file has the table
+//! of preheats.
 
-pub(crate) mod client;
-pub(crate) mod error;
-pub(crate) mod file_body;
-mod image;
-pub(crate) mod job;
-mod members;
-pub(crate) mod model;
+mod request;
 mod status;
-mod unpack;
 
 use std::collections::BTreeMap;
 use std::num::NonZeroUsize;
-use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, SystemTime};
 
 use darter_common::lock::lock;
 use darter_common::url::redact;
+use darter_proxy::fetch::{Credentials, Fetch, Source};
 use http::StatusCode;
 use lru::LruCache;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use self::client::PreheatProgress;
-pub use self::image::PlatformFilter;
-pub use self::job::{PreheatContext, PreheatKind, PreheatRequest};
-use self::job::{PreheatJob, PreheatLocks, id_without_headers, preheat_id};
-pub use self::status::{NodeUnpack, PreheatPhase, PreheatReply, PreheatStatus};
+pub use self::request::{PreheatKind, PreheatRequest};
+use self::request::{id_without_headers, preheat_id};
+pub use self::status::{PreheatPhase, PreheatReply, PreheatStatus};
+use crate::error::OrderError;
+use crate::order::{ATTEMPT_TIMEOUT, Destination, Lifetime, Order};
+use crate::progress::Progress;
+use crate::reconciler::{Attempt, MemberLocks, Reconciler, retry_step};
 
 /// The limit on concurrent preheats. Those that differ only in their headers (see
 /// `PreheatRecord::id_without_headers`) count as one. A preheat beyond the limit is refused, and
@@ -59,9 +51,6 @@ const HISTORY_MAX: NonZeroUsize = NonZeroUsize::new(1024).unwrap();
 /// For this long after a preheat has succeeded, an identical request is answered without a new
 /// preheat. The time is short, because a tag may move to another image.
 const SUCCESS_TTL: Duration = Duration::from_secs(60);
-
-/// The timeout for a preheat, longer than any image takes.
-pub(crate) const PREHEAT_TIMEOUT: Duration = Duration::from_secs(6 * 3600);
 
 /// The error of a preheat that was stopped, because its agent is stopping or because it was
 /// cancelled. A cancelled preheat is forgotten, so in a status this text always means that the
@@ -114,18 +103,18 @@ struct PreheatRecord {
     id_without_headers: String,
     /// The locks that the running preheats of the same content share. With them, only one of those
     /// preheats at a time tells other nodes to fetch or unpack that content.
-    content_locks: Weak<PreheatLocks>,
+    content_locks: Weak<MemberLocks>,
     started: SystemTime,
     /// When the preheat ended, and its result. `None` while it runs.
     ended: Option<(SystemTime, Result<(), String>)>,
-    progress: Arc<PreheatProgress>,
+    progress: Arc<Progress>,
     /// Ends this preheat. It is a child of `Preheats::stopping`.
     stop: CancellationToken,
 }
 
 /// The preheats of this node.
 pub struct Preheats {
-    context: PreheatContext,
+    reconciler: Arc<Reconciler>,
     records_by_id: Mutex<LruCache<String, PreheatRecord>>,
     /// The IDs of preheats that were cancelled while they ran.
     cancelled: Mutex<LruCache<String, ()>>,
@@ -141,12 +130,12 @@ impl Preheats {
     /// Starts with no preheats. Cancelling `stopping` ends all preheats.
     #[must_use]
     pub fn new(
-        context: PreheatContext,
+        reconciler: Arc<Reconciler>,
         jobs: TaskTracker,
         stopping: CancellationToken,
     ) -> Arc<Self> {
         Arc::new(Self {
-            context,
+            reconciler,
             records_by_id: Mutex::new(LruCache::new(HISTORY_MAX)),
             cancelled: Mutex::new(LruCache::new(HISTORY_MAX)),
             salt: rand::random(),
@@ -155,17 +144,16 @@ impl Preheats {
         })
     }
 
-    /// Returns the parts of the agent that preheats use.
     #[must_use]
-    pub fn context(&self) -> &PreheatContext {
-        &self.context
+    pub fn reconciler(&self) -> &Arc<Reconciler> {
+        &self.reconciler
     }
 
     /// Returns the URL of the model hub that models come from, without its secrets, or `None` if
     /// the agent has no hub.
     #[must_use]
     pub fn redacted_hub_url(&self) -> Option<String> {
-        self.context.hub.as_ref().map(redact)
+        self.reconciler.proxy.fetcher().hub_url().map(redact)
     }
 
     /// Starts a preheat, unless an identical one is running or has succeeded within `SUCCESS_TTL`.
@@ -180,8 +168,11 @@ impl Preheats {
         if self.stopping.is_cancelled() {
             return Err(PreheatError::Stopping);
         }
-        let job = PreheatJob::new(&request, &self.context).map_err(PreheatError::Invalid)?;
-        let unpacks = job.unpack.is_some();
+        let credentials = request.credentials().map_err(PreheatError::Invalid)?;
+        let order = request
+            .order(&self.reconciler)
+            .map_err(PreheatError::Invalid)?;
+        let unpacks = matches!(order.destination, Destination::Snapshots { .. });
         let id_without_headers = id_without_headers(&request, unpacks);
         let id = preheat_id(&id_without_headers, &request, &self.salt);
         let mut records = lock(&self.records_by_id);
@@ -191,7 +182,8 @@ impl Preheats {
                 // A request to keep the image on a number of nodes is always run again, because
                 // `darter images --release` may have ended the keeping since.
                 Some((at, Ok(())))
-                    if job.keep.is_none() && at.elapsed().is_ok_and(|ago| ago < SUCCESS_TTL) =>
+                    if order.lifetime == Lifetime::Once
+                        && at.elapsed().is_ok_and(|ago| ago < SUCCESS_TTL) =>
                 {
                     return Ok(PreheatStartOutcome::RecentlySucceeded(id));
                 }
@@ -201,13 +193,13 @@ impl Preheats {
         let unfinished = records.iter().filter(|(_, record)| record.ended.is_none());
         let unfinished = unfinished.map(|(_, record)| {
             // The list of the nodes' progress is empty until the preheat begins to unpack.
-            let is_unpacking = !lock(&record.progress.unpack).is_empty();
+            let is_unpacking = record.progress.update(|report| !report.unpack.is_empty());
             (&*record.id_without_headers, is_unpacking)
         });
         if !may_start(unfinished.collect(), &id_without_headers) {
             return Err(PreheatError::Busy);
         }
-        let progress = Arc::<PreheatProgress>::default();
+        let progress = Arc::<Progress>::default();
         let stop = self.stopping.child_token();
         let mut with_same_content = records
             .iter()
@@ -229,23 +221,23 @@ impl Preheats {
         let this = self.clone();
         let job_id = id.clone();
         self.jobs.spawn(async move {
-            let work = job.run(&this.context, &content_locks, &progress);
-            let work = tokio::time::timeout(PREHEAT_TIMEOUT, work);
+            let work = Box::pin(this.run(&order, credentials, &content_locks, &progress));
+            let work = tokio::time::timeout(ATTEMPT_TIMEOUT, work);
             let ended = match stop.run_until_cancelled(work).await {
                 // If the preheat fails while it is being stopped, its own error is replaced,
                 // because being stopped may have caused the failure.
                 Some(Ok(Err(_))) if stop.is_cancelled() => Err(AGENT_STOPPED_MESSAGE.to_owned()),
-                Some(Ok(ended)) => ended.map(drop).map_err(|failure| failure.to_string()),
+                Some(Ok(ended)) => ended.map_err(|failure| failure.to_string()),
                 Some(Err(_timeout)) => Err(format!(
                     "timed out after {} h",
-                    PREHEAT_TIMEOUT.as_secs() / 3600
+                    ATTEMPT_TIMEOUT.as_secs() / 3600
                 )),
                 None => Err(AGENT_STOPPED_MESSAGE.to_owned()),
             };
             match &ended {
                 Ok(()) => tracing::info!(
                     preheat = job_id,
-                    bytes = progress.received_bytes.load(Ordering::Relaxed),
+                    bytes = progress.report().received_bytes,
                     "preheated"
                 ),
                 Err(error) => tracing::warn!(preheat = job_id, error, "a preheat failed"),
@@ -261,6 +253,35 @@ impl Preheats {
         Ok(PreheatStartOutcome::Started(id))
     }
 
+    async fn run(
+        &self,
+        order: &Order,
+        credentials: Credentials,
+        locks: &MemberLocks,
+        progress: &Progress,
+    ) -> Result<(), OrderError> {
+        let reconciler = &self.reconciler;
+        progress.update(|report| report.node_count = 1);
+        reconciler.agent_ready_signal.cancelled().await;
+        let fetcher = reconciler.proxy.fetcher().clone();
+        let fetch = &Fetch::new(fetcher, order.source.clone(), credentials);
+        // One GET of a tag gives one image, but a branch may move between a model's files.
+        let resolve = || async { Ok(fetch.current_version(None).await?) };
+        let version = match order.source {
+            Source::Model(..) => retry_step(order.lifetime, progress, resolve).await?,
+            Source::Image(..) | Source::File(..) => None,
+        };
+        let attempt = Attempt {
+            order,
+            fetch,
+            version: version.as_deref(),
+            progress,
+            locks,
+        };
+        let sink = reconciler.cache_sink(&attempt);
+        reconciler.fulfil(&attempt, sink, None).await.map(drop)
+    }
+
     /// Returns a preheat's status, or `None` if it is unknown.
     #[must_use]
     pub fn status_of(&self, id: &str) -> Option<PreheatStatus> {
@@ -271,6 +292,7 @@ impl Preheats {
             progress,
             ..
         } = records.get(id)?;
+        let report = progress.report();
         let format_time = |at: SystemTime| humantime::format_rfc3339_seconds(at).to_string();
         let (status, error) = match ended {
             None => (PreheatPhase::Running, ""),
@@ -283,12 +305,12 @@ impl Preheats {
             finish_time: ended.as_ref().map(|(at, _)| format_time(*at)),
             status,
             error_msg: error.to_owned(),
-            bytes: progress.total_bytes.load(Ordering::Relaxed),
-            done: progress.received_bytes.load(Ordering::Relaxed),
-            nodes: progress.node_count.load(Ordering::Relaxed),
-            nodes_done: progress.done_node_count.load(Ordering::Relaxed),
-            unpack: lock(&progress.unpack).clone(),
-            notice: lock(&progress.notice).clone(),
+            bytes: report.total_bytes,
+            done: report.received_bytes,
+            nodes: report.node_count,
+            nodes_done: report.done_node_count,
+            unpack: report.unpack,
+            notice: report.notice,
         })
     }
 

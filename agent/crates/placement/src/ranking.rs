@@ -1,22 +1,24 @@
-//! Ranks the nodes that should keep the images of a repository.
+//! Ranks the nodes for an order that names a number of them.
 
 use std::collections::BTreeMap;
 
 use darter_exchange::gossip::Member;
 use darter_tracker::Role;
 
+/// The number of nodes that may decline an order or not reply, before the search for others ends.
+pub(crate) const STAND_INS_MAX: usize = 16;
+
 /// Returns the members, best first. All seeds come before all other members. Within each of these
 /// two groups, the first member of every zone comes first, then the second of every zone, and so
 /// on. A zone's seeds count as its first members. For example, if there is only one seed, the order
 /// is that seed, the first members of the other zones, and then the second member of each zone.
 ///
-/// The order within a zone comes from a rendezvous hash of the repository and the member's address.
-/// The hash does not use the member's ID, which changes with each restart. All images of a
-/// repository get the same ranking of nodes, because those images share layers.
-pub(crate) fn rank(repository: &str, members: impl IntoIterator<Item = Member>) -> Vec<Member> {
+/// The order within a zone comes from a rendezvous hash of `key` and the member's address.
+/// The hash does not use the member's ID, which changes with each restart.
+pub(crate) fn rank(key: &str, members: impl IntoIterator<Item = Member>) -> Vec<Member> {
     let mut members: Vec<Member> = members.into_iter().collect();
     let rendezvous_hash = |member: &Member| {
-        *blake3::hash(format!("{repository} {}", member.peer_address).as_bytes()).as_bytes()
+        *blake3::hash(format!("{key} {}", member.peer_address).as_bytes()).as_bytes()
     };
     members.sort_by_cached_key(|member| (member.role != Role::Seed, rendezvous_hash(member)));
     let mut member_count_by_zone = BTreeMap::new();

@@ -21,7 +21,7 @@ use prometheus_client::metrics::counter::Counter;
 use tokio::time::Sleep;
 
 /// The body of a response to a client.
-pub type ResponseBody = UnsyncBoxBody<Bytes, BoxError>;
+pub(crate) type ResponseBody = UnsyncBoxBody<Bytes, BoxError>;
 
 /// The bytes of a body, as a stream.
 pub(crate) type Chunks = BoxStream<'static, Result<Bytes, BoxError>>;
@@ -33,7 +33,7 @@ pub(crate) const BODY_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// A client stalled in the middle of its request.
 #[derive(Debug, thiserror::Error)]
 #[error("the client's request stalled for {} s", BODY_IDLE_TIMEOUT.as_secs())]
-pub struct StalledRequest;
+pub(crate) struct StalledRequest;
 
 impl StalledRequest {
     /// Returns whether a stalled client has caused `error`, the failure of a request to an

@@ -395,12 +395,13 @@ pub(crate) fn server_of(url: &Uri) -> Result<Server, Refusal> {
 }
 
 /// The description of a file beyond its URL. `darter get` sends it form-encoded in a header, as the
-/// parameters `filter`, `identifier` and `digest`. Preheats send that header too. The filter may
+/// parameters `filter`, `identifier` and `digest`. The filter may
 /// instead come from one of the operator's `rules`, and the digest from a package index's link.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct FileHints {
-    /// Whether the client has sent the header of `darter get`.
-    pub(crate) has_file_request_header: bool,
+    /// Whether the caller has said that the URL is a file, which the swarm then serves without a
+    /// rule. `darter get` and the agent's own downloads do.
+    pub(crate) is_named_as_file: bool,
     /// The names of the URL's query parameters that do not identify the file, such as a signature.
     pub(crate) filter: Vec<String>,
     /// Whether `filter` is the one that the operator's rules give the URL, which may be empty.
@@ -420,7 +421,7 @@ impl FileHints {
         let Some(form) = headers.remove(&FILE_REQUEST_HEADER) else {
             return Ok(hints);
         };
-        hints.has_file_request_header = true;
+        hints.is_named_as_file = true;
         for (name, value) in form_urlencoded::parse(form.as_bytes()) {
             match &*name {
                 "filter" => hints.filter = split_filter(&value),
@@ -440,15 +441,15 @@ impl FileHints {
     /// If that header has no filter, no filter applies.
     pub(crate) fn apply_operator_filter(&mut self, operator_filter: Option<&str>) {
         let operator_filter = split_filter(operator_filter.unwrap_or_default());
-        self.is_operator_filter = !self.has_file_request_header || self.filter == operator_filter;
-        if !self.has_file_request_header {
+        self.is_operator_filter = !self.is_named_as_file || self.filter == operator_filter;
+        if !self.is_named_as_file {
             self.filter = operator_filter;
         }
     }
 }
 
 /// Splits a filter into its parameter names, which `&` separates.
-fn split_filter(filter: &str) -> Vec<String> {
+pub(crate) fn split_filter(filter: &str) -> Vec<String> {
     filter
         .split('&')
         .filter(|name| !name.is_empty())
@@ -478,7 +479,7 @@ mod tests {
         assert_eq!(
             hints,
             FileHints {
-                has_file_request_header: true,
+                is_named_as_file: true,
                 filter,
                 is_operator_filter: false,
                 identifier: "a&b é".to_owned(),
@@ -489,7 +490,7 @@ mod tests {
             headers.is_empty()
                 && !FileHints::take_from_headers(&mut headers)
                     .unwrap()
-                    .has_file_request_header
+                    .is_named_as_file
         );
         // The ID of a file's task has the form of a digest, but is no digest of content.
         let file = TaskId::file([1; 32]).digest().to_string();

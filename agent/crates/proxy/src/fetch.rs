@@ -1,4 +1,32 @@
-//! Gets the outcome of an identified request.
+//! The one way to fetch content, for the HTTP server's clients and for the agent itself.
+//!
+//! `fetcher` gets the outcome of one request, whoever has made it. For that, `adapters` chooses the
+//! adapter for the kind of upstream, and `answer` describes and opens the item, or falls back to a
+//! stale response in an outage.
+//!
+//! A [`Fetch`] resolves a [`Source`] to a [`Listing`] of items, and opens each item for a
+//! [`Destination`]. It sends its requests through a `session`, which has the caller's
+//! [`Credentials`]. `image` and `model` list those two kinds of source. `confirm` asks registries
+//! about the images that containerd already has.
 
-pub(crate) mod adapters;
-pub(crate) mod answer;
+mod adapters;
+mod answer;
+mod body;
+mod confirm;
+mod error;
+mod fetcher;
+mod image;
+mod model;
+mod platform;
+mod resolve;
+mod session;
+mod source;
+
+pub use darter_hub::revision::RevisionFile as Item;
+
+pub use self::body::ItemBody;
+pub use self::error::FetchError;
+pub use self::fetcher::Fetcher;
+pub use self::platform::PlatformFilter;
+pub use self::resolve::Fetch;
+pub use self::source::{Credentials, Destination, FileIdentity, Listing, Source};

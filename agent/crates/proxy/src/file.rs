@@ -153,7 +153,7 @@ impl Adapter for FileAdapter<'_> {
             }
             // `darter get`, and a client that knows the digest, want the file's exact bytes. They
             // check its digest or its version themselves.
-            let client_verifies = hints.has_file_request_header || hints.digest.is_some();
+            let client_verifies = hints.is_named_as_file || hints.digest.is_some();
             let is_short = length.is_some_and(|length| length <= BYPASSED_TEXT_BYTES_MAX);
             if !client_verifies && is_short && is_compressed_for(client_headers, &headers) {
                 return bypass(MissReason::Unsuited).await;

@@ -13,6 +13,7 @@
 //! | `logins` | which source gets a login for the agent's own host name |
 //! | `mesh` | removes the headers that a service mesh adds |
 //! | `mirror` | finds the registry that a mirror's client means, and its pull-through cache |
+//! | `own` | routes the agent's own requests, which no client has sent |
 //! | `via` | who signs in at a pull-through cache |
 //! | `rules` | the operator's rules on which URLs the swarm serves, and which are rewritten |
 //! | `s3` | parses a request for an S3 store |
@@ -27,6 +28,7 @@ pub(crate) mod logins;
 mod mesh;
 pub(crate) mod mirror;
 pub(crate) mod node_credentials;
+pub(crate) mod own;
 pub(crate) mod rules;
 mod s3;
 pub(crate) mod sealed_urls;
@@ -43,7 +45,7 @@ use darter_common::server::Server;
 use darter_config::{HostNames, HostPattern, WhenRegistryDown};
 use darter_kubelet::CredentialProviders;
 use darter_metrics::MissReason;
-use darter_upstream::{Owner, Upstream, UpstreamRequest, UpstreamRequestBody};
+use darter_upstream::{Upstream, UpstreamRequest, UpstreamRequestBody};
 use http::header::RANGE;
 use http::request::Parts;
 use http::{HeaderMap, Uri};
@@ -58,7 +60,7 @@ use crate::client_request::{ClientRequest, FileHints, Item, RawRequest, server_o
 use crate::endpoint::list::Endpoints;
 use crate::endpoint::parser::{EndpointRequest, Parser, Target};
 use crate::endpoint::{Endpoint, query_suffix};
-use crate::hub::{HubResource, paths as hub_paths};
+use crate::hub::paths as hub_paths;
 use crate::links::has_ns_parameter;
 use crate::outcome::Refusal;
 use crate::per_registry::PerRegistry;
@@ -68,6 +70,10 @@ use crate::settings::{ProxyError, ProxySettings};
 use crate::{browsers, cookies};
 
 const INVALID_PATH: Refusal = Refusal::Malformed("the path is invalid");
+
+/// A request to the server that its client has named, and the same request to a pull-through cache,
+/// if that is a second route.
+pub(crate) type Routes = (ClientRequest, Option<ClientRequest>);
 
 /// The settings that decide where a request goes.
 pub(crate) struct RequestIdentifier {
@@ -229,7 +235,7 @@ impl RequestIdentifier {
         body: Option<UpstreamRequestBody>,
         hints: FileHints,
         inbound: &Inbound,
-    ) -> Result<(ClientRequest, Option<ClientRequest>), Refusal> {
+    ) -> Result<Routes, Refusal> {
         // Sealed credentials are meant for the agent alone, so they are taken out of the request
         // before any other code reads it.
         let sealed_url_credentials = sealed_urls::take_credentials(&mut head.uri);
@@ -287,12 +293,7 @@ impl RequestIdentifier {
             }
         };
         for request in iter::once(&mut client_request).chain(&mut via) {
-            // A preheat fills either the cache or a held folder. In the first case it waits for a
-            // slow disk, because a stream-only blob would leave nothing in the cache.
-            request.waits_for_slow_disk = inbound.preheat_waits_for_slow_disk;
-            request.outage_policy = self
-                .outage_policies
-                .for_registry(&request.named_server, &request.contacted_server);
+            self.set_outage_policy(request);
         }
         cookies::select_cookies_for_upstream(
             &mut client_request.upstream_request.headers,
@@ -313,48 +314,45 @@ impl RequestIdentifier {
         let is_realm_needed = !is_never_served_stale || client_request.may_trust_any_realm();
         client_request.realm_origin =
             realm_origin.filter(|_| !is_redirected_by_rule && is_realm_needed);
-        self.choose_credentials(
-            &mut client_request,
-            inbound,
-            sealed_url_credentials,
-            sealed_password,
-        )?;
+        self.unseal_credentials(&mut client_request, sealed_url_credentials, sealed_password)?;
         node_credentials::withhold_logins(&self.upstream, inbound, &mut client_request, &mut via)?;
         for request in iter::once(&mut client_request).chain(&mut via) {
             if node_credentials::may_act_as_node(inbound, request) {
-                request.upstream_request.auth.certificate =
-                    self.upstream.client_certificate_for(request.url());
-                if let Some(providers) = &self.credential_providers {
-                    request.node_identity =
-                        node_credentials::node_identity_for(providers, &self.upstream, request);
-                }
+                self.add_node_credentials(request);
             }
         }
         via::keep_identity_at_cache(&mut client_request);
         Ok((client_request, via))
     }
 
-    /// Decides whether the agent signs in with credentials that have come with a request. The node
-    /// identity and the agent's own password at a pull-through cache are decided separately.
-    ///
-    /// The agent does so for only two kinds of request. The first kind is made by the agent itself:
-    /// for a preheat, or to ask a registry about an image that containerd already has
-    /// (`images::confirm`). The second kind carries credentials that an agent has sealed for this
-    /// URL or server. Every other request keeps the client's headers.
-    fn choose_credentials(
+    fn set_outage_policy(&self, request: &mut ClientRequest) {
+        request.outage_policy = self
+            .outage_policies
+            .for_registry(&request.named_server, &request.contacted_server);
+    }
+
+    /// Gives a request the node's client certificate and the node identity, unless it is for a
+    /// model hub.
+    fn add_node_credentials(&self, request: &mut ClientRequest) {
+        if matches!(request.item, Item::Hub(_)) {
+            return;
+        }
+        request.upstream_request.auth.certificate =
+            self.upstream.client_certificate_for(request.url());
+        if let Some(providers) = &self.credential_providers {
+            request.node_identity =
+                node_credentials::node_identity_for(providers, &self.upstream, request);
+        }
+    }
+
+    /// Has the agent sign in with the credentials that an agent has sealed for this URL or server.
+    /// A request without any keeps the client's headers.
+    fn unseal_credentials(
         &self,
         client_request: &mut ClientRequest,
-        inbound: &Inbound,
         sealed_url_credentials: Option<String>,
         sealed_password: Option<String>,
     ) -> Result<(), Refusal> {
-        if inbound.agent_signs_in && !client_request.client_credentials_were_removed() {
-            // The agent's own request takes the client's role here, and may have a password in its
-            // `Authorization`.
-            client_request
-                .upstream_request
-                .delegate_authorization(Owner::Client);
-        }
         if let Some(sealed_url_credentials) = sealed_url_credentials
             && client_request.is_get()
         {
@@ -473,15 +471,17 @@ impl RequestIdentifier {
             url,
             link_map,
         )?;
-        self.check_may_reach(&mut client_request, inbound)?;
+        self.check_may_reach(&client_request, inbound)?;
+        client_request.is_upstream_trusted =
+            self.is_trusted_upstream(&client_request.contacted_server);
         Ok(client_request)
     }
 
-    /// Checks that the client may reach the server, and sets the request's `is_upstream_trusted`.
-    /// `darter_upstream` still checks the IP address when it connects.
+    /// Checks that the client may reach the server. `darter_upstream` still checks the IP address
+    /// when it connects.
     fn check_may_reach(
         &self,
-        client_request: &mut ClientRequest,
+        client_request: &ClientRequest,
         inbound: &Inbound,
     ) -> Result<(), Refusal> {
         let address = client_request.contacted_server.address();
@@ -489,13 +489,11 @@ impl RequestIdentifier {
             .intercepted_host
             .as_ref()
             .is_some_and(|tunnel| tunnel.address() == address);
-        client_request.is_upstream_trusted =
-            self.is_trusted_upstream(&client_request.contacted_server);
         // A *trusted client* is known to be on this machine, and may reach any server. A loopback
         // client counts as one only if the listener is on loopback too, or in pass-through mode.
         if !inbound.may_reach_any_host
             && !is_intercepted_server
-            && !client_request.is_upstream_trusted
+            && !self.is_trusted_upstream(&client_request.contacted_server)
         {
             let host = address.to_string();
             return Err(Refusal::Forbidden { host });
@@ -514,7 +512,7 @@ impl RequestIdentifier {
         // `darter get` sends a header with details about the file. An endpoint ignores the details,
         // and only notes that the header was there.
         request.hints = FileHints {
-            has_file_request_header: request.hints.has_file_request_header,
+            is_named_as_file: request.hints.is_named_as_file,
             ..FileHints::default()
         };
         let Parts {
@@ -589,7 +587,8 @@ impl RequestIdentifier {
             mirrored.contacted_url,
             Some(mirrored.links),
         )?;
-        self.classify(&mut client_request, &decision, inbound)?;
+        self.check_may_reach(&client_request, inbound)?;
+        self.classify(&mut client_request, &decision);
         if is_at_pull_through_cache {
             via::address_to_cache(&self.mirror, &mut client_request);
         }
@@ -602,24 +601,32 @@ impl RequestIdentifier {
         request: RawRequest,
         url: &Uri,
         inbound: &Inbound,
-    ) -> Result<(ClientRequest, Option<ClientRequest>), Refusal> {
+    ) -> Result<Routes, Refusal> {
+        let (direct, mut via) = self.route(request, url, &self.rules.decide_proxied(url))?;
+        self.check_may_reach(&direct, inbound)?;
+        if let Some(via) = &mut via {
+            self.check_may_reach(via, inbound)?;
+            // A pull-through cache may resolve a tag to an outdated digest. A client that then
+            // deletes or retags that digest would change the wrong image.
+            let path = RegistryPath::parse(url.path());
+            via.is_last_resort_route = path
+                .is_some_and(|path| matches!(path.resource, Resource::Tag(_)))
+                && might_delete_or_retag(&direct.upstream_request, direct.quirks);
+        }
+        Ok((direct, via))
+    }
+
+    /// Finds the routes of a request for an absolute URL.
+    fn route(
+        &self,
+        request: RawRequest,
+        url: &Uri,
+        decision: &RuleDecision<'_>,
+    ) -> Result<Routes, Refusal> {
         let named_server = server_of(url)?;
         // If the registry has a pull-through cache, this is the URL there, and the `LinkMap` that
         // rewrites the URLs in that cache's responses.
         let cache_url_and_links = self.mirror.pull_through_url(&named_server, url);
-        let mut decision = self.rules.decide_proxied(url);
-        if inbound.is_preheat {
-            // A preheat downloads content for the mirror's later clients, so the rules are applied
-            // as for those clients.
-            let contacted_url = cache_url_and_links.as_ref().map_or(url, |(url, _)| url);
-            let RuleDecision {
-                shares_registry_content,
-                operator_excludes_swarm,
-                ..
-            } = self.rules.decide_mirrored(&[url, contacted_url]);
-            decision.shares_registry_content = shares_registry_content;
-            decision.operator_excludes_swarm = operator_excludes_swarm;
-        }
         // A rule decides for any request whether the swarm may serve it, but rewrites only a GET,
         // and the HEAD that begins an image pull. A push must reach the registry that the client
         // has named.
@@ -632,10 +639,6 @@ impl RequestIdentifier {
         let pulled_path = path.filter(|path| {
             is_any_get_or_pull_head && path.prefix.is_empty() && path.is_blob_or_manifest()
         });
-        let is_tag = matches!(
-            pulled_path.as_ref().map(|path| &path.resource),
-            Some(Resource::Tag(_))
-        );
         let rewritten_url = if is_any_get_or_pull_head {
             decision.rewrite(url.clone())
         } else {
@@ -658,7 +661,7 @@ impl RequestIdentifier {
             rewritten_url,
             link_map,
         )?;
-        self.classify(&mut client_request, &decision, inbound)?;
+        self.classify(&mut client_request, decision);
         let cache_url_and_links = cache_url_and_links.filter(|_| decision.redirect.is_none());
         // Unlike `via` below, this is set for a push too. After a push, the agent must also forget
         // the digest to which the pull-through cache has resolved the pushed tag.
@@ -678,33 +681,22 @@ impl RequestIdentifier {
         };
         let mut via =
             raw_via_request.into_client_request(Item::Other, named_server, url, Some(links))?;
-        self.classify(&mut via, &decision, inbound)?;
+        self.classify(&mut via, decision);
         via.is_cache_route = true;
         via::address_to_cache(&self.mirror, &mut via);
-        // A pull-through cache may resolve a tag to an outdated digest. A client that then deletes
-        // or retags that digest would change the wrong image.
-        via.is_last_resort_route = is_tag
-            && !inbound.is_preheat
-            && might_delete_or_retag(&client_request.upstream_request, client_request.quirks);
         Ok((client_request, Some(via)))
     }
 
     /// Decides the kind of item that a proxied or mirrored request is for, and whether the swarm
     /// may serve that item.
-    fn classify(
-        &self,
-        client_request: &mut ClientRequest,
-        decision: &RuleDecision<'_>,
-        inbound: &Inbound,
-    ) -> Result<(), Refusal> {
-        self.check_may_reach(client_request, inbound)?;
+    fn classify(&self, client_request: &mut ClientRequest, decision: &RuleDecision<'_>) {
         // A rule's setting `filter` lists the query parameters that do not identify a file.
         client_request
             .hints
             .apply_operator_filter(decision.ignored_query_parameters);
         let url = client_request.url();
         let registry_path = RegistryPath::parse(client_request.url().path());
-        let may_use_swarm = client_request.hints.has_file_request_header
+        let may_use_swarm = client_request.hints.is_named_as_file
             || if registry_path.is_some() {
                 decision.shares_registry_content
             } else {
@@ -713,15 +705,13 @@ impl RequestIdentifier {
         let is_manifest = registry_path
             .as_ref()
             .is_some_and(RegistryPath::is_manifest);
-        let hub = self.hub.as_ref().filter(|hub| {
-            // A preheat's API calls to the hub are saved as facts for an outage, like those of the
-            // clients of the endpoint `/hf`.
-            let is_preheat_read = inbound.is_preheat && HubResource::parse(hub, url).is_some();
-            may_use_swarm && (is_preheat_read || hub_paths::is_file_url(hub, url))
-        });
+        let hub = self
+            .hub
+            .as_ref()
+            .filter(|hub| may_use_swarm && hub_paths::is_file_url(hub, url));
         let is_token_request = client_request.is_get()
             && client_request.is_whole_and_unconditional()
-            && !client_request.hints.has_file_request_header
+            && !client_request.hints.is_named_as_file
             && asks_for_token(url, decision.shares_files);
         client_request.item = match (registry_path, hub) {
             // A token service may have a path in the registry's API, such as `/v2/token`.
@@ -729,19 +719,16 @@ impl RequestIdentifier {
                 Item::Registry(path)
             }
             _ if is_token_request => Item::TokenAtRegistryRealm,
-            // A preheat asks the hub for a branch's commit with a HEAD. That response must be saved
-            // for an outage too, so this arm takes any method.
-            (_, Some(hub)) if inbound.is_preheat => Item::Hub(hub.clone()),
             _ if !client_request.is_get() => Item::Other,
             (_, Some(hub)) => Item::Hub(hub.clone()),
             _ => Item::File,
         };
-        // `check_may_reach` has set `is_upstream_trusted`, but a registry must pass a stricter test
-        // to be trusted. That test does not change whether the client may reach the server.
-        if let Item::Registry(registry_path) = &client_request.item {
-            client_request.is_upstream_trusted =
-                self.is_trusted_registry(&client_request.contacted_server, registry_path);
-        }
+        // A registry must pass a stricter test to be trusted.
+        let server = &client_request.contacted_server;
+        client_request.is_upstream_trusted = match &client_request.item {
+            Item::Registry(registry_path) => self.is_trusted_registry(server, registry_path),
+            _ => self.is_trusted_upstream(server),
+        };
         // `Direct` means that the operator has excluded the swarm, and `Unruled` that no rule
         // matches.
         let reason = if decision.operator_excludes_swarm {
@@ -776,7 +763,6 @@ impl RequestIdentifier {
         {
             client_request.upstream_request.headers.remove(RANGE);
         }
-        Ok(())
     }
 }
 

@@ -16,6 +16,8 @@
 //! 4. `respond` turns the outcome into a response, and records the reason if the swarm was not
 //!    used.
 //!
+//! Steps 2 and 3 belong to [`fetch`], which the agent's own downloads call directly.
+//!
 //! The less obvious of the other modules:
 //!
 //! | module | purpose |
@@ -24,7 +26,6 @@
 //! | `browsers` | stops a web page in a browser from reading upstreams through the agent |
 //! | `buffers` | has the memory for responses that are buffered whole, such as manifests |
 //! | `clients` | has the accept loop and the limits on connections |
-//! | `confirm` | asks registries about the images that containerd already has, to get facts for outages |
 //! | `documents` | saves small responses, such as a hub's listings, in the cache for outages |
 //! | `framing` | rejects ambiguous requests, to prevent request smuggling |
 //! | `hijack` | intercepts TLS |
@@ -43,7 +44,7 @@
 //! blobs to this node.
 
 pub mod clients;
-mod held_config;
+pub mod fetch;
 pub mod hijack;
 pub mod settings;
 pub mod tls;
@@ -55,14 +56,13 @@ mod body;
 mod browsers;
 mod buffers;
 mod client_request;
-mod confirm;
 mod cookies;
 mod documents;
 mod endpoint;
-mod fetch;
 mod file;
 mod forward;
 mod framing;
+mod held_config;
 mod host_order;
 mod hub;
 mod identify;
@@ -91,10 +91,9 @@ mod span;
 #[cfg(test)]
 mod tests;
 
-pub use body::ResponseBody;
 pub use hub::saved::HubDocuments;
 pub use identify::node_credentials::{PasswordSealer, SEALED_PASSWORD_PREFIX};
 pub use listener::transfers::{REQUEST_GAP_MAX, Transfer, TransferPurpose, Transfers};
 pub use listener::{ListenerKind, Proxy};
-pub use outcome::{Failure, Reply, ServedFrom};
+pub use outcome::ServedFrom;
 pub use tls::node::NodeCertificate;

@@ -36,7 +36,7 @@ use darter_upstream::dial::link::UpstreamStream;
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use http::header::CONNECTION;
-use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, Uri, Version};
+use http::{HeaderValue, Method, Request, Response, StatusCode, Uri, Version};
 use http_body_util::BodyExt as _;
 use hyper::body::{Body as _, Incoming};
 use hyper::upgrade::OnUpgrade;
@@ -54,12 +54,12 @@ use self::tunnel::RESTRICTED_PORTS;
 use crate::body::{self, ResponseBody};
 use crate::clients::activity::{Activity, WatchedConnection};
 use crate::clients::{self, Caller, is_loopback};
+use crate::fetch::Fetcher;
 use crate::held_config::HeldConfigs;
 use crate::hijack::TlsInterceptor;
-use crate::hub::saved::HubDocuments;
 use crate::identify::inbound::{Inbound, came_through_gateway};
 use crate::open::SWARM_FILE_BYTES_MIN;
-use crate::outcome::{Failure, Refusal, Reply};
+use crate::outcome::{Failure, Refusal};
 use crate::pipeline::{Pipeline, unidentified_item};
 use crate::provider::BlobProvider;
 use crate::registry::tags::{TagHomes, TagTtls};
@@ -172,7 +172,10 @@ impl Proxy {
                 .map(ServerIdentity::for_listener)
                 .transpose()?,
             node_certificate: CertificateFiles::new(settings.node_certificate_files.clone()),
-            pipeline: Pipeline::new(settings, upstream, blobs, facts, metrics)?.into(),
+            pipeline: Arc::new(Pipeline {
+                fetcher: Fetcher::new(settings, upstream, blobs, facts, metrics)?.into(),
+                admin_address: settings.admin_address,
+            }),
             held_configs: None,
             hijack: hijack.map(TlsInterceptor::new).transpose()?,
             http2_request_slots: Arc::new(Semaphore::new(CONNECTIONS_MAX)),
@@ -213,7 +216,7 @@ impl Proxy {
     /// member may be the only one with the facts or the bytes for a stale response.
     /// `member_queries` tells whether any member is restarting.
     pub fn enable_waiting_for_successors(&self, member_queries: Arc<MemberQueries>) {
-        self.pipeline
+        self.fetcher()
             .resolver
             .member_queries
             .get_or_init(|| member_queries);
@@ -222,7 +225,7 @@ impl Proxy {
     /// Returns why the node's credential providers do not work, and what to do about it.
     #[must_use]
     pub fn credential_provider_problem(&self) -> Option<String> {
-        let providers = self.pipeline.identifier.credential_providers.as_ref()?;
+        let providers = self.fetcher().identifier.credential_providers.as_ref()?;
         providers.problem()
     }
 
@@ -232,77 +235,16 @@ impl Proxy {
         self.pipeline.services().monitor.save_outages();
     }
 
-    /// Handles a request of the agent's own preheat. Such a request may reach any host.
-    /// `waits_for_slow_disk` is true if the purpose is to store the content in the cache, and false
-    /// if it is, for example, to write a held folder. With `waits_for_slow_disk`, the download
-    /// waits for a slow disk, and the blob does not become stream-only. With `agent_signs_in`, the
-    /// agent answers the upstream's challenge itself, with the credentials in the `Authorization`
-    /// of `headers`, if there is one.
-    ///
-    /// # Errors
-    /// See [`Failure`].
-    pub async fn fetch_for_preheat(
-        &self,
-        method: http::Method,
-        url: Uri,
-        headers: HeaderMap,
-        waits_for_slow_disk: bool,
-        agent_signs_in: bool,
-    ) -> Result<Reply, Failure> {
-        let (mut head, mut inbound) = preheat_request(url, headers);
-        head.method = method;
-        inbound.preheat_waits_for_slow_disk = waits_for_slow_disk;
-        inbound.agent_signs_in = agent_signs_in;
-        let span = span::for_request(&head.method);
-        let request_body = None;
-        let handled = self.pipeline.produce_outcome(head, request_body, &inbound);
-        let (_identified_request, outcome) = handled.instrument(span.clone()).await?;
-        let mut reply = outcome?;
-        reply.response = reply
-            .response
-            .map(|body| InstrumentedBody { body, span }.boxed_unsync());
-        Ok(reply)
-    }
-
-    /// A hub repository's *documents* are its API responses and small files, each of which the
-    /// cluster saves for outages as a task. The result computes the IDs of those tasks. `url` and
-    /// `headers` are those of a preheat's request for that repository. Returns `None` if the
-    /// cluster does not save that repository's documents.
+    /// Returns the fetcher below this server, for the agent's own downloads.
     #[must_use]
-    pub fn hub_documents(&self, url: Uri, headers: HeaderMap) -> Option<HubDocuments> {
-        let (head, inbound) = preheat_request(url, headers);
-        self.pipeline.hub_documents(head, &inbound)
-    }
-
-    /// Returns the cluster's copy of the hub's response that describes a commit or lists its files.
-    /// Nothing is sent to the hub. Returns `None` unless the cluster's facts show that the hub has
-    /// let the credentials in `headers` read the repository.
-    pub async fn saved_hub_response(&self, url: Uri, headers: HeaderMap) -> Option<Reply> {
-        let (head, inbound) = preheat_request(url, headers);
-        self.pipeline.saved_hub_response(head, &inbound).await
-    }
-
-    /// Returns the response that a client of `url` would get for a failure.
-    #[must_use]
-    pub fn response_for_failure(&self, url: &Uri, failure: Failure) -> Response<ResponseBody> {
-        let metrics = &self.pipeline.services().metrics;
-        respond::failure_response(url.host().unwrap_or_default(), failure, metrics)
-    }
-
-    /// If `url` is at the registry that the agent mirrors by default, returns `url` with the scheme
-    /// that is configured for that registry. An image's name has no scheme, and the cluster treats
-    /// HTTP and HTTPS as two registries, so a preheat must use the same scheme as the mirror's
-    /// clients.
-    #[must_use]
-    pub fn with_mirror_scheme(&self, url: Uri) -> Uri {
-        let mirror = &self.pipeline.identifier.mirror;
-        mirror.with_remote_scheme(&url).unwrap_or(url)
+    pub fn fetcher(&self) -> &Arc<Fetcher> {
+        &self.pipeline.fetcher
     }
 
     /// Makes the cluster forget the tag of an image such as `registry.example.org/team/app:1.2`, so
     /// that the next pull resolves it at the registry. Returns `false` if `image` names no tag.
     pub async fn forget_tag(&self, image: &str) -> bool {
-        self.pipeline.forget_tag(image).await
+        self.fetcher().forget_tag(image).await
     }
 
     /// Accepts clients until `stop` is cancelled, and then lets their connections finish. They have
@@ -326,7 +268,7 @@ impl Proxy {
                         // parameter `ns`. This port's clients then share their facts with
                         // containerd's pulls. The result is `None` only if no valid URL can be
                         // built for the registry.
-                        self.pipeline.identifier.registry_of_mirror_port(registry)
+                        self.fetcher().identifier.registry_of_mirror_port(registry)
                     }
                     _ => None,
                 },
@@ -585,7 +527,7 @@ impl Proxy {
             .is_some_and(|hijack| hijack.intercepts(&server))
         {
             Upgrade::Intercept(server)
-        } else if may_reach_any_host || self.pipeline.identifier.is_trusted_upstream(&server) {
+        } else if may_reach_any_host || self.fetcher().identifier.is_trusted_upstream(&server) {
             if !connection.inbound.may_use_proxy_login()
                 && services.upstream.tunnel_needs_proxy_login(&server)
             {
@@ -693,17 +635,4 @@ impl Proxy {
         let (io, ambiguous) = framing::heads::inspect_heads(io);
         (io, move || ambiguous.was_seen())
     }
-}
-
-/// Returns a preheat's GET, and the `Inbound` that marks it as a preheat's.
-fn preheat_request(url: Uri, headers: HeaderMap) -> (http::request::Parts, Inbound) {
-    let (mut head, ()) = Request::new(()).into_parts();
-    head.uri = url;
-    head.headers = headers;
-    let inbound = Inbound {
-        may_reach_any_host: true,
-        is_preheat: true,
-        ..Inbound::default()
-    };
-    (head, inbound)
 }

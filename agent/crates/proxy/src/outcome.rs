@@ -17,12 +17,12 @@ use crate::body::{self, ResponseBody, StalledRequest};
 pub(crate) type Outcome = Result<Reply, Failure>;
 
 /// A successful outcome.
-pub struct Reply {
+pub(crate) struct Reply {
     /// The status, the headers and the body. URLs in the headers still point at the upstream, until
     /// `respond` rewrites them.
-    pub response: Response<ResponseBody>,
+    pub(crate) response: Response<ResponseBody>,
     /// Where the body comes from.
-    pub served_from: ServedFrom,
+    pub(crate) served_from: ServedFrom,
     /// A `Location` that the agent itself has chosen. The client can use it as it is, so it is not
     /// rewritten. An upstream's `Location` is among the headers of `response` instead.
     pub(crate) agent_location: Option<String>,
@@ -89,7 +89,7 @@ impl Reply {
 }
 
 /// The reason that a client does not get what it asked for.
-pub enum Failure {
+pub(crate) enum Failure {
     /// The upstream has answered, but not with the content. This variant also holds the response of
     /// a gateway in front of the upstream, and a challenge that the agent sends in an outage.
     ErrorResponse {
@@ -164,7 +164,7 @@ impl Failure {
 
     /// Returns the status with which the upstream has refused the client.
     #[must_use]
-    pub fn upstream_refusal_status(&self) -> Option<StatusCode> {
+    pub(crate) fn upstream_refusal_status(&self) -> Option<StatusCode> {
         match self {
             Self::ErrorResponse {
                 error_class: ErrorClass::Refused,
@@ -177,7 +177,7 @@ impl Failure {
 
     /// Returns whether the failure is a 401 whose challenge names a token service.
     #[must_use]
-    pub fn asks_for_token(&self) -> bool {
+    pub(crate) fn asks_for_token(&self) -> bool {
         self.challenge()
             .is_some_and(|response| token::url_without_scope(response.headers()).is_some())
     }
@@ -185,7 +185,7 @@ impl Failure {
     /// Returns the 401 response, which the client can answer by repeating its request with
     /// credentials.
     #[must_use]
-    pub fn challenge(&self) -> Option<&Response<ResponseBody>> {
+    pub(crate) fn challenge(&self) -> Option<&Response<ResponseBody>> {
         match self {
             Self::ErrorResponse { response, .. }
                 if response.status() == StatusCode::UNAUTHORIZED =>
@@ -223,7 +223,7 @@ impl From<UpstreamError> for Failure {
 
 /// The agent's own reason to refuse a request.
 #[derive(Debug, thiserror::Error)]
-pub enum Refusal {
+pub(crate) enum Refusal {
     /// The client sent an invalid request.
     #[error("{0}")]
     Malformed(&'static str),

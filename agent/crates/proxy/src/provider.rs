@@ -79,6 +79,9 @@ pub trait BlobProvider: Send + Sync {
     /// See [`darter_exchange::claims::Claims::claim`].
     async fn claim(&self, job: &str, term: Duration) -> Claim;
 
+    /// See [`darter_exchange::claims::Claims::finish`].
+    async fn finish_claim(&self, job: &str);
+
     /// Returns the map from blobs to the names of their images. See [`Pulls::image_names`].
     fn image_names(&self) -> &ImageNames;
 }
@@ -148,6 +151,10 @@ impl BlobProvider for Pulls {
 
     async fn claim(&self, job: &str, term: Duration) -> Claim {
         self.claims.claim(job, term).await
+    }
+
+    async fn finish_claim(&self, job: &str) {
+        self.claims.finish(job).await;
     }
 
     fn image_names(&self) -> &ImageNames {

@@ -193,7 +193,7 @@ pub(crate) fn record_error_of_darter_get(
     let status = response.status();
     // After a 416, `darter get` discards its partial file and requests the whole file.
     let is_failure = status.is_client_error() && status != StatusCode::RANGE_NOT_SATISFIABLE;
-    let is_file_download = client_request.hints.has_file_request_header
+    let is_file_download = client_request.hints.is_named_as_file
         && !requested.is_registry_request
         && !client_request.is_at_endpoint;
     if is_failure && is_file_download {
@@ -427,7 +427,7 @@ pub(crate) fn response(
     }
     // The *file request header* is `darter-file`, which `darter get` and the preheat of a file
     // send.
-    if client_request.hints.has_file_request_header
+    if client_request.hints.is_named_as_file
         && let ServedFrom::Swarm(Some(task)) = served_from
         && let Some(admin_address) = admin_address
         && let Some(url) = progress_url(admin_address, task)

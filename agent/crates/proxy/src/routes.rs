@@ -85,7 +85,7 @@ fn identify(
         may_reach_any_host: true,
         ..Inbound::default()
     };
-    let identifier = &proxy.pipeline.identifier;
+    let identifier = &proxy.fetcher().identifier;
     let body = None;
     // `FileHints` describe a file beyond its URL, as `darter get` does. A runtime sends none.
     identifier

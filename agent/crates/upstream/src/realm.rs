@@ -1,6 +1,8 @@
 //! Requests to a registry's token service. The *realm* is that service's URL, which the registry
 //! names in its `WWW-Authenticate` challenge.
 
+use std::ops::ControlFlow;
+
 use bytes::Bytes;
 use http::header::{CONTENT_TYPE, COOKIE, LOCATION, SET_COOKIE};
 use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, Uri};
@@ -9,11 +11,12 @@ use hyper::body::Incoming;
 use crate::auth::{Auth, Secret};
 use crate::authorization_header::parse_basic;
 use crate::certificate::CertificateId;
+use crate::chain::{follow_chain, redirect_target};
 use crate::client::{Outgoing, Upstream};
 use crate::error::UpstreamError;
 use crate::headers::strip_hop_by_hop;
 use crate::pool::Purpose;
-use crate::target::{REDIRECTS_MAX, UpstreamTarget, is_redirect, resolve_location};
+use crate::target::UpstreamTarget;
 use crate::token;
 
 /// The credentials that the agent presents to a token service.
@@ -107,8 +110,7 @@ impl Upstream {
             .await
     }
 
-    /// Sends a request as [`Self::send_without_signing_in`] describes. The loop in the module
-    /// `redirect` cannot do that: it sends no body, and it follows redirects to other servers.
+    /// Sends a request as [`Self::send_without_signing_in`] describes.
     async fn send_following_same_server_redirects(
         &self,
         registry: &UpstreamTarget,
@@ -122,10 +124,12 @@ impl Upstream {
         if is_outside_registry {
             head.headers.remove(COOKIE);
         }
-        for _ in 0..=REDIRECTS_MAX {
+        let head = &head;
+        let body = &body;
+        let send = |url: Uri| async move {
             let target = UpstreamTarget {
                 inherited_ca: self.private_ca(registry),
-                ..self.target(&head.uri)?
+                ..self.target(&url)?
             };
             let request = Outgoing {
                 // The purpose decides the timeouts of the connection.
@@ -142,7 +146,7 @@ impl Upstream {
                 response.headers_mut().remove(SET_COOKIE);
             }
             let Some(next) = redirect_target(&target.uri, &response) else {
-                return Ok(response);
+                return Ok(ControlFlow::Break(response));
             };
             if !self.is_same_server(&next, &target.uri) {
                 // The proxy may pass this redirect on to a client that has requested its token from
@@ -150,13 +154,12 @@ impl Upstream {
                 if let Ok(absolute) = HeaderValue::try_from(next.to_string().into_bytes()) {
                     response.headers_mut().insert(LOCATION, absolute);
                 }
-                return Ok(response);
+                return Ok(ControlFlow::Break(response));
             }
-            head.uri = next;
-        }
-        Err(UpstreamError::InvalidResponse(
-            "its token server redirected too often",
-        ))
+            Ok(ControlFlow::Continue(next))
+        };
+        let too_many = UpstreamError::InvalidResponse("its token server redirected too often");
+        follow_chain(head.uri.clone(), send, too_many).await
     }
 }
 
@@ -173,13 +176,4 @@ fn convert_to_refresh_token_post(request: &mut Request<Bytes>, refresh_token: &s
     request.headers_mut().insert(CONTENT_TYPE, content_type);
     *request.method_mut() = Method::POST;
     *request.body_mut() = encoded_form.into();
-}
-
-/// Returns the URL that the response for `url` redirects to.
-fn redirect_target(url: &Uri, response: &Response<Incoming>) -> Option<Uri> {
-    if !is_redirect(response.status()) {
-        return None;
-    }
-    let location = response.headers().get(LOCATION)?.to_str().ok()?;
-    resolve_location(url, location).ok()
 }

@@ -14,7 +14,7 @@
 //! of `darter` commands and of most forwarded reads. A *read* is a GET or a HEAD. An *access check*
 //! asks the upstream whether a client may read a blob or a file.
 
-use std::ops::Range;
+use std::ops::{ControlFlow, Range};
 
 use bytes::Bytes;
 use darter_common::registry::RegistryPath;
@@ -24,11 +24,12 @@ use http::{Method, Response, StatusCode, Uri};
 use hyper::body::Incoming;
 
 use super::auth::Auth;
+use super::chain::follow_chain;
 use super::client::Upstream;
 use super::error::{UpstreamError, error_class_of};
 use super::pool::Purpose;
 use super::request::UpstreamRequest;
-use super::target::{REDIRECTS_MAX, UpstreamTarget, is_redirect};
+use super::target::{UpstreamTarget, is_redirect};
 use super::{fetch, headers, target};
 
 /// The response at the end of any redirects, and where it came from.
@@ -423,11 +424,11 @@ impl Upstream {
         purpose: Purpose,
         allows_plain_http: bool,
         method: &Method,
-        mut hop: Hop,
-        mut headers: HeaderMap,
+        hop: Hop,
+        headers: HeaderMap,
     ) -> FollowResult {
-        let mut last_url_on_requested_server = hop.target.uri.clone();
-        for _ in 0..=REDIRECTS_MAX {
+        let first_url = hop.target.uri.clone();
+        let send = |(hop, mut headers, mut last_url_on_requested_server): (Hop, HeaderMap, Uri)| async move {
             if hop.by_requested_server {
                 last_url_on_requested_server = hop.target.uri.clone();
             }
@@ -459,8 +460,13 @@ impl Upstream {
             }
             let mut response = sent?;
             if is_redirect(response.status()) {
-                hop = self.next_hop(hop, response.headers(), allows_plain_http, &mut headers)?;
-                continue;
+                let hop =
+                    self.next_hop(hop, response.headers(), allows_plain_http, &mut headers)?;
+                return Ok(ControlFlow::Continue((
+                    hop,
+                    headers,
+                    last_url_on_requested_server,
+                )));
             }
             if !hop.by_requested_server {
                 // The client would attribute these headers to the requested server, and would send
@@ -468,15 +474,16 @@ impl Upstream {
                 response.headers_mut().remove(SET_COOKIE);
                 response.headers_mut().remove(WWW_AUTHENTICATE);
             }
-            return Ok(FollowedResponse {
+            Ok(ControlFlow::Break(FollowedResponse {
                 response,
                 by_requested_server: hop.by_requested_server,
                 url: hop.target.uri.clone(),
                 last_url_on_requested_server,
                 target: hop.target,
-            });
-        }
-        Err(UpstreamError::InvalidResponse("it redirected too often"))
+            }))
+        };
+        let too_many = UpstreamError::InvalidResponse("it redirected too often");
+        follow_chain((hop, headers, first_url), send, too_many).await
     }
 }
 

@@ -9,9 +9,6 @@ use http::{StatusCode, Uri};
 use crate::dial::tls::PrivateCa;
 use crate::dial::{authority, canonical_host};
 
-/// Maximum number of redirects. Registries use one, or two behind a global load balancer.
-pub(crate) const REDIRECTS_MAX: usize = 5;
-
 /// Maximum length of a redirect URL. Signed URLs of S3 and similar stores take about 2 KiB.
 const URL_BYTES_MAX: usize = 16 * 1024;
 

@@ -1,122 +1,135 @@
-//! Handles the entries of the configuration's `hold` whose content is stored in the cache, and not
-//! in a held folder. Such an entry is preheated on this node, and its blobs are then pinned.
+//! Holds the entries that have no folder, by pinning their content in the cache.
 //!
-//! A *download* is one blob or file of the entry, given as a pair of its task and its length in
-//! bytes.
+//! A *download* is one blob or file of the entry, given as its task and its length in bytes.
 
 use std::collections::BTreeSet;
 
-use darter_common::lock::lock;
-use darter_config::hold::HoldSource;
 use darter_images::UnpackState;
+use darter_proxy::fetch::{Item, Listing, Source};
 use darter_tracker::TaskId;
 
-use super::context::{HoldContext, HoldError};
-use crate::preheat::NodeUnpack;
-use crate::preheat::client::{PreheatClient, PreheatProgress};
-use crate::preheat::error::FetchError;
-use crate::preheat::job::{PreheatJob, PreheatLocks};
+use super::context::HoldContext;
+use super::record::HoldRecord;
+use super::resume::Resumption;
+use crate::cache::CacheSink;
+use crate::error::OrderError;
+use crate::progress::NodeUnpack;
+use crate::reconciler::Attempt;
+use crate::sink::{Placed, PlacedFile, Sink};
 
-/// Prepares the preheat's HTTP client for an entry's downloads. `previous_downloads` are those of
-/// the entry's previous revision. If one of them is still cached, the client sends its request so
-/// that the upstream authorizes it, but does not read the response's body.
-pub(super) fn configure_client(
-    context: &HoldContext,
-    entry_name: &str,
-    client: &mut PreheatClient,
-    previous_downloads: &[(TaskId, u64)],
-) {
-    let preheats = &context.preheat_context;
-    let is_cached = |(task, length): &&(TaskId, u64)| {
-        preheats
-            .pulls
-            .tasks_if_fully_cached(*task, *length)
-            .is_some()
-    };
-    client.cached_tasks = previous_downloads
-        .iter()
-        .filter(is_cached)
-        .map(|(task, _)| *task)
-        .collect();
-    client.download_bytes_max = preheats.store.pin_quota_bytes(entry_name);
-    // The downloads must end up in the cache, so they wait for a slow disk and do not become
-    // stream-only.
-    client.waits_for_slow_disk = true;
+/// The cache, limited to what an entry may pin.
+pub(super) struct PinSink<'a> {
+    cache: CacheSink<'a>,
+    resumption: Resumption<'a>,
 }
 
-/// Returns the error for an entry of which the cache has stored nothing, because its files are too
-/// short for the swarm (under 64 KiB) or their upstream reports no length.
-pub(super) fn uncacheable_error() -> HoldError {
-    "the files of this entry are too short for the cache, or their server reports no length: set \
-     folder: true"
-        .to_owned()
-        .into()
-}
-
-/// Runs the preheat of an image or a file, pins its downloads, and returns them with their lengths.
-pub(super) async fn preheat_and_pin(
-    context: &HoldContext,
-    entry_name: &str,
-    job: PreheatJob,
-    source: &HoldSource,
-    progress: &PreheatProgress,
-) -> Result<Vec<(TaskId, u64)>, HoldError> {
-    let preheats = &context.preheat_context;
-    // Preheats of the same content share locks, so that they send their commands to other nodes one
-    // at a time. This preheat is only for this node, so it need not share its locks.
-    let unshared_locks = PreheatLocks::default();
-    let mut downloads = job.run(preheats, &unshared_locks, progress).await?;
-    // `downloads` omits what is too short for the swarm or has no known length, and so may be
-    // empty. An image then still has something to pin, because its manifests are added below.
-    if downloads.is_empty() && !matches!(source, HoldSource::Image(_)) {
-        return Err(uncacheable_error());
+impl<'a> PinSink<'a> {
+    pub(super) fn new(
+        context: &'a HoldContext,
+        entry_name: &str,
+        attempt: &Attempt<'a>,
+        previous: &HoldRecord,
+        resumption: Resumption<'a>,
+    ) -> Self {
+        let reconciler = &context.reconciler;
+        let still_cached = previous.pinned_tasks.iter().filter(|(task, length)| {
+            reconciler
+                .pulls
+                .tasks_if_fully_cached(*task, *length)
+                .is_some()
+        });
+        let cache = CacheSink {
+            bytes_max: reconciler.store.pin_quota_bytes(entry_name),
+            cached_tasks: still_cached.map(|(task, _)| *task).collect(),
+            ..reconciler.cache_sink(attempt)
+        };
+        Self { cache, resumption }
     }
-    // This list has one item, for this node, if the entry's image is to be unpacked. Otherwise it
-    // is empty.
-    let unpack_states = lock(&progress.unpack).clone();
-    if unpack_states
-        .iter()
-        .any(|node| node.state != UnpackState::Done)
+
+    /// A file without a task, such as an empty one, cannot have been evicted.
+    fn is_cached(&self, file: &PlacedFile) -> bool {
+        let pulls = self.cache.pulls;
+        let has_task = |task| pulls.tasks_if_fully_cached(task, file.length).is_some();
+        !file.is_stored_for_folder() && file.task.is_none_or(has_task)
+    }
+}
+
+impl Sink for PinSink<'_> {
+    async fn prepare(&mut self, listing: &Listing) -> Result<(), OrderError> {
+        self.cache.prepare(listing).await
+    }
+
+    async fn store(&self, listing: &Listing, item: &Item) -> Result<PlacedFile, OrderError> {
+        match self.resumption.earlier_file(item) {
+            Some(earlier) if self.is_cached(earlier) => Ok(self.resumption.reuse(earlier)),
+            _ => {
+                self.resumption
+                    .record(self.cache.store(listing, item).await?)
+                    .await
+            }
+        }
+    }
+
+    async fn complete(
+        &self,
+        listing: &Listing,
+        files: Vec<PlacedFile>,
+    ) -> Result<Placed, OrderError> {
+        // An image always has something to pin: its manifests.
+        let is_image = matches!(self.cache.fetch.source(), Source::Image(..));
+        if !is_image && files.iter().all(|file| file.task.is_none()) {
+            return Err(
+                "the files of this entry are too short for the cache, or their server \
+                        reports no length: set folder: true"
+                    .to_owned()
+                    .into(),
+            );
+        }
+        self.cache.complete(listing, files).await
+    }
+}
+
+/// Pins what an attempt has placed in the cache, with an image's manifests, and returns all of it.
+/// Fails if an image was to be unpacked, and is not.
+pub(super) async fn pin_placed(
+    context: &HoldContext,
+    entry_name: &str,
+    attempt: &Attempt<'_>,
+    mut downloads: Vec<(TaskId, u64)>,
+) -> Result<Vec<(TaskId, u64)>, OrderError> {
+    // Only this node unpacks.
+    if let Some(NodeUnpack { state, .. }) = attempt.progress.report().unpack.first()
+        && *state != UnpackState::Done
     {
-        // The summary has the form `NODES: REASON`. Only this node unpacks, so the error needs only
-        // the reason.
-        let summary = NodeUnpack::summary(&unpack_states).join("; ");
-        let reason = summary
-            .split_once(": ")
-            .map_or(&*summary, |(_node, reason)| reason);
-        return Err(reason.to_owned().into());
+        return Err(NodeUnpack::describe(state).into());
     }
-    if let HoldSource::Image(image) = source {
-        let image = image.full_name();
-        downloads.extend(
-            preheats
-                .images
-                .manifest_tasks_and_lengths(&image, &*preheats.proxy)
-                .await,
-        );
-    }
+    downloads.extend(
+        context
+            .reconciler
+            .manifest_tasks(&attempt.order.source)
+            .await,
+    );
     pin_and_write_to_disk(context, entry_name, downloads).await
 }
 
 /// Pins those of an entry's downloads that are cached, and writes them to the disk. Returns all the
 /// downloads, without duplicates.
-pub(super) async fn pin_and_write_to_disk(
+async fn pin_and_write_to_disk(
     context: &HoldContext,
     entry_name: &str,
     downloads: Vec<(TaskId, u64)>,
-) -> Result<Vec<(TaskId, u64)>, HoldError> {
-    let store = &context.preheat_context.store;
+) -> Result<Vec<(TaskId, u64)>, OrderError> {
+    let store = &context.reconciler.store;
     let downloads = BTreeSet::from_iter(downloads);
-    // `configure_client` has limited the downloads to the entry's quota, the bytes that it may pin.
+    // `PinSink` has limited the downloads to the entry's quota, the bytes that it may pin.
     // But all entries share the space for pins, so the quota may have shrunk since then.
     let bytes = downloads.iter().map(|(_, length)| length).sum();
     let quota_bytes = store.pin_quota_bytes(entry_name);
     if bytes > quota_bytes {
-        return Err(FetchError::TooLargeForCache {
+        return Err(OrderError::TooLargeForCache {
             bytes,
             room: quota_bytes,
-        }
-        .into());
+        });
     }
     let downloads = Vec::from_iter(downloads);
     replace_pins_and_check_cached(context, entry_name, &downloads);
@@ -133,8 +146,8 @@ pub(super) fn replace_pins_and_check_cached(
     entry_name: &str,
     downloads: &[(TaskId, u64)],
 ) -> bool {
-    let store = &context.preheat_context.store;
-    let pulls = &context.preheat_context.pulls;
+    let store = &context.reconciler.store;
+    let pulls = &context.reconciler.pulls;
     store.replace_pins_of(entry_name, stored_tasks_of(context, downloads));
     downloads
         .iter()
@@ -148,7 +161,7 @@ pub(super) async fn unpin_and_evict(
     entry_name: &str,
     downloads: &[(TaskId, u64)],
 ) {
-    let store = context.preheat_context.store.clone();
+    let store = context.reconciler.store.clone();
     let tasks = stored_tasks_of(context, downloads);
     store.replace_pins_of(entry_name, BTreeSet::new());
     let evict = context.run_disk_work(move |_| {
@@ -168,7 +181,7 @@ pub(super) async fn unpin_and_evict(
 fn stored_tasks_of(context: &HoldContext, downloads: &[(TaskId, u64)]) -> BTreeSet<TaskId> {
     let cached = |(task, length): &(TaskId, u64)| {
         context
-            .preheat_context
+            .reconciler
             .pulls
             .tasks_if_fully_cached(*task, *length)
     };

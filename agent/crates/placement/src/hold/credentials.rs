@@ -10,6 +10,9 @@ use darter_common::table::LruTable;
 use darter_config::hold::{ENTRIES_MAX, HoldSource};
 use darter_discovery::kubernetes;
 use darter_kubelet::{PullSecretError, pull_secret_passwords};
+use darter_proxy::fetch::Credentials;
+use http::header::AUTHORIZATION;
+use http::{HeaderMap, HeaderValue};
 use tokio::task::spawn_blocking;
 
 /// The size limit for a file with credentials, which equals the limit that Kubernetes sets for a
@@ -38,21 +41,26 @@ pub(super) struct EntryCredentials {
 }
 
 impl EntryCredentials {
-    /// Returns the `Authorization` headers to try, in order, for `source`, which is what the entry
-    /// holds. `file` is the entry's `login_file`. Only a pull Secret can yield more than one
-    /// header. No error quotes the credentials.
-    pub(super) async fn read_authorization_headers(
+    /// Returns the credentials to try, in order, for `source`, which is what the entry
+    /// holds. `file` is the entry's `login_file`. Only a pull Secret can yield more than one.
+    /// No error quotes the credentials.
+    pub(super) async fn read(
         &self,
         file: &Path,
         source: &HoldSource,
-    ) -> Result<Vec<String>, String> {
+    ) -> Result<Vec<Credentials>, String> {
         let read_headers = async {
             let bytes = self.read_file_or_secret(file).await?;
             if bytes.len() as u64 > FILE_BYTES_MAX {
                 return Err("it is longer than 1 MiB".to_owned());
             }
             let text = str::from_utf8(&bytes).map_err(|_| "it is not text")?;
-            parse_credentials(text.trim(), source)
+            let to_credentials = |value: String| {
+                let value = HeaderValue::try_from(value).map_err(|_| "it is not a valid header")?;
+                Ok(HeaderMap::from_iter([(AUTHORIZATION, value)]).into())
+            };
+            let values = parse_credentials(text.trim(), source)?;
+            values.into_iter().map(to_credentials).collect()
         };
         read_headers
             .await

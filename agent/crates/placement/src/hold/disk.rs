@@ -23,7 +23,7 @@
 //! The paths are relative to the *root*, the directory of all folders (`cache.folders`). NAME is
 //! the name of an entry of `hold`, and a revision is one version of its files. NAMESPACE is a
 //! Kubernetes namespace whose pods may mount the folder. KEY is the name under which a file is
-//! stored once for all folders (`HeldFile::key`). SLOT is the hash of a file's path in the folder,
+//! stored once for all folders (`PlacedFile::key`). SLOT is the hash of a file's path in the folder,
 //! and REV is a hash of the revision's file list. A file is *staged* when it is linked into
 //! `staged` for the next revision. A revision is *published* when the link NAME points at it. The
 //! contents of a complete file and of a revision never change. A file is deleted once nothing links
@@ -44,7 +44,6 @@ use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 
 use darter_common::lock::lock;
-use darter_common::readable::ByteSize;
 use darter_config::hold::HoldEntry;
 use darter_store::DiskSpace;
 use rustix::fs::{FallocateFlags, XattrFlags};
@@ -52,7 +51,9 @@ use rustix::io::Errno;
 
 pub(crate) use self::retention::FolderSpace;
 use super::mounts::MountTableSource;
-use super::record::{HeldFile, HoldRecord, RECORD_FILE};
+use super::record::{HoldRecord, RECORD_FILE};
+use crate::error::DiskError;
+use crate::sink::PlacedFile;
 
 /// The agent's own directory below the root.
 const AGENT_DIRECTORY: &str = ".darter";
@@ -69,20 +70,6 @@ const PUBLIC_DIRECTORY_MODE: u32 = 0o755;
 const PUBLIC_FILE_MODE: u32 = 0o444;
 const PRIVATE_DIRECTORY_MODE: u32 = 0o700;
 const PRIVATE_FILE_MODE: u32 = 0o600;
-
-/// The reason that a folder cannot be written.
-#[derive(Debug, thiserror::Error)]
-pub(super) enum DiskError {
-    #[error("too little space: it needs {} more, and the disk has {} above cache.min_free", ByteSize(*needed_bytes), ByteSize(*available_bytes))]
-    Space {
-        needed_bytes: u64,
-        available_bytes: u64,
-    },
-    #[error("{} exists, and is not the agent's: move it away", .0.display())]
-    NameTaken(PathBuf),
-    #[error("cache.folders cannot be used: {0}")]
-    Io(#[from] io::Error),
-}
 
 /// Asks the cache to free the given number of bytes by evicting blobs. It has no effect unless the
 /// given directory is on the cache's disk.
@@ -447,7 +434,7 @@ impl FolderDisk {
     }
 
     /// Makes the staged `files` the entry's current revision, with an atomic rename.
-    pub(super) fn publish(&self, name: &str, files: &[HeldFile]) -> Result<(), DiskError> {
+    pub(super) fn publish(&self, name: &str, files: &[PlacedFile]) -> Result<(), DiskError> {
         let _revisions = lock(&self.revisions_lock);
         // The revision's ID (REV) includes the inodes, so a file that was fetched again after
         // damage gives a new revision.
@@ -488,7 +475,7 @@ impl FolderDisk {
     }
 
     /// Creates hard links in `tree` for the staged files that it lacks, and syncs its directories.
-    fn assemble(&self, name: &str, files: &[HeldFile], tree: &Path) -> io::Result<()> {
+    fn assemble(&self, name: &str, files: &[PlacedFile], tree: &Path) -> io::Result<()> {
         let mut directories = BTreeSet::new();
         for file in files {
             let staged = self.staged_path(name, &file.path);
@@ -527,8 +514,8 @@ impl FolderDisk {
     /// Returns whether the entry's folder has all of `files`, at their lengths. Each must also be
     /// a hard link to the stored file of its key. If a damaged file has been fetched again for
     /// another entry, this folder still links to the damaged one, and so is not complete.
-    pub(super) fn has_complete_folder(&self, name: &str, files: &[HeldFile]) -> bool {
-        let is_published = |held_file: &HeldFile| {
+    pub(super) fn has_complete_folder(&self, name: &str, files: &[PlacedFile]) -> bool {
+        let is_published = |held_file: &PlacedFile| {
             let published = self.root.join(name).join(&held_file.path).metadata();
             let stored = self.stored_file_path(&held_file.key).metadata();
             published.is_ok_and(|file| {

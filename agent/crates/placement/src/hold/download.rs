@@ -3,7 +3,7 @@
 //! folder, so the cache needs no copy.
 //!
 //! A *revision* is one version of the folder's files. A file is stored once for all folders, in the
-//! directory `.darter/files`. Its *key* is its name in that directory (`HeldFile::key`). To *stage*
+//! directory `.darter/files`. Its *key* is its name in that directory (`PlacedFile::key`). To *stage*
 //! a file is to link it into the folder's next revision.
 //!
 //! A model's file is *small* if it is too short to be pulled through the swarm
@@ -13,23 +13,23 @@
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::os::unix::fs::FileExt as _;
-use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use darter_common::hash::DigestHasher;
 use darter_common::url::redact;
 use darter_exchange::pull::HeldDownload;
-use darter_hub::revision::RevisionFile;
 use darter_metrics::MissReason;
+use darter_proxy::fetch::{Destination, Fetch, Item, ItemBody};
 use darter_proxy::{HubDocuments, ServedFrom};
 use darter_tracker::TaskId;
 use http::Uri;
 
-use super::context::{HoldContext, HoldError};
-use super::record::{HeldFile, HoldRecord, hex_digits};
-use super::resume::Destination;
-use crate::preheat::client::{PreheatClient, PreheatProgress};
-use crate::preheat::file_body::FileBody;
+use super::context::HoldContext;
+use super::record::{HoldRecord, hex_digits};
+use crate::error::OrderError;
+use crate::progress::Progress;
+use crate::reconciler::Attempt;
+use crate::sink::PlacedFile;
 
 /// The bytes that are collected for one write to the disk.
 const WRITE_BYTES: usize = 2 << 20;
@@ -38,15 +38,12 @@ const WRITE_BYTES: usize = 2 << 20;
 pub(super) struct Download<'a> {
     pub(super) context: &'a HoldContext,
     pub(super) entry_name: &'a str,
-    client: &'a PreheatClient,
-    pub(super) progress: &'a PreheatProgress,
-    /// Computes the tasks of a model's small files. It is `None` for an entry that is a single URL,
-    /// and if the proxy does not save the hub's responses for this model.
-    pub(super) document_task_namer: Option<&'a HubDocuments>,
+    fetch: &'a Fetch,
+    progress: &'a Progress,
     /// The files of the entry's previous revision, by their paths.
-    previous_files: BTreeMap<&'a str, &'a HeldFile>,
+    previous_files: BTreeMap<&'a str, &'a PlacedFile>,
     /// The keys of the complete files of all held folders, by the BLAKE3 hashes of their contents.
-    keys_by_hash: BTreeMap<Vec<u8>, String>,
+    pub(super) keys_by_hash: BTreeMap<Vec<u8>, String>,
 }
 
 /// Whether a file must still be compared with the hash that is saved beside it, before the swarm
@@ -74,9 +71,32 @@ struct FileWriter {
     is_served_while_written: bool,
 }
 
-impl Destination for Download<'_> {
+impl<'a> Download<'a> {
+    /// The files of `previous` are reused if it is of the same model or URL as `next`, the revision
+    /// that is being fetched.
+    pub(super) fn new(
+        context: &'a HoldContext,
+        entry_name: &'a str,
+        attempt: &Attempt<'a>,
+        previous: &'a HoldRecord,
+        next: &HoldRecord,
+    ) -> Self {
+        let files = previous
+            .files
+            .iter()
+            .filter(|_| previous.content_id == next.content_id);
+        Self {
+            context,
+            entry_name,
+            fetch: attempt.fetch,
+            progress: attempt.progress,
+            previous_files: files.map(|file| (file.path.as_str(), file)).collect(),
+            keys_by_hash: BTreeMap::new(),
+        }
+    }
+
     /// Stages a stored file if it is complete, and returns whether it is.
-    async fn reuse(&self, file: &HeldFile) -> Result<bool, HoldError> {
+    pub(super) async fn reuse(&self, file: &PlacedFile) -> Result<bool, OrderError> {
         let entry_name = self.entry_name.to_owned();
         let file = file.clone();
         let staged = self.context.run_disk_work(move |disk| {
@@ -88,13 +108,15 @@ impl Destination for Download<'_> {
     /// Downloads a file and stages it. The request is sent even if another entry has the file, so
     /// that the upstream checks this entry's credentials. `listed` is what is known before the
     /// request: the hub's listing of a model's file, or an entry's single URL.
-    async fn fetch(&self, listed: &RevisionFile) -> Result<HeldFile, HoldError> {
-        let body = self.client.open_file(&listed.url, listed.size).await?;
+    pub(super) async fn fetch(
+        &self,
+        listed: &Item,
+        small_files: Option<&HubDocuments>,
+    ) -> Result<PlacedFile, OrderError> {
+        let body = self.fetch.open(listed, Destination::Folder).await?;
         let mut held_file = self.describe(listed, &body)?;
         if listed.size.is_none() {
-            self.progress
-                .total_bytes
-                .fetch_add(held_file.length, Ordering::Relaxed);
+            self.progress.add_total(held_file.length);
         }
         // A response with neither a task nor the length that the hub lists may be a gateway's HTML
         // page that asks for a password. It does not show that this entry may have the file, so the
@@ -128,9 +150,7 @@ impl Destination for Download<'_> {
         let Some(file) = file_to_write else {
             // The node has the complete file already.
             drop(body);
-            self.progress
-                .received_bytes
-                .fetch_add(held_file.length, Ordering::Relaxed);
+            self.progress.add_received(held_file.length);
             start_serving_from_file(self.context, &held_file, HashCheck::Needed).await?;
             return Ok(held_file);
         };
@@ -152,54 +172,16 @@ impl Destination for Download<'_> {
         let digest = writer.sha256.take().map(DigestHasher::finish);
         listed.verify(Some(writer.written_bytes), digest)?;
         held_file.length = writer.written_bytes;
-        if is_small
-            && let Some((document_task_namer, digest)) = self.document_task_namer.zip(digest)
-        {
-            held_file.task = document_task_namer.task(digest, held_file.length);
+        if is_small && let Some((small_files, digest)) = small_files.zip(digest) {
+            held_file.task = small_files.task(digest, held_file.length);
         }
         self.finish(held_file, writer, known_key.filter(|_| is_task_stable))
             .await
     }
-}
-
-impl<'a> Download<'a> {
-    pub(super) async fn new(
-        context: &'a HoldContext,
-        entry_name: &'a str,
-        client: &'a PreheatClient,
-        progress: &'a PreheatProgress,
-    ) -> Result<Self, HoldError> {
-        Ok(Self {
-            context,
-            entry_name,
-            client,
-            progress,
-            document_task_namer: None,
-            previous_files: BTreeMap::new(),
-            keys_by_hash: context
-                .run_disk_work(|disk| Ok(disk.keys_by_hash()?))
-                .await?,
-        })
-    }
-
-    /// Remembers the files of `previous`, unless that revision is of a different model or URL than
-    /// `next`, the revision that is being fetched. A `content_id` identifies the model or URL, and
-    /// is the same for all its revisions.
-    pub(super) fn set_previous_if_same_source(
-        &mut self,
-        previous: &'a HoldRecord,
-        next: &HoldRecord,
-    ) {
-        let files = previous
-            .files
-            .iter()
-            .filter(|_| previous.content_id == next.content_id);
-        self.previous_files = files.map(|file| (file.path.as_str(), file)).collect();
-    }
 
     /// Returns whether the entry's previous revision has exactly the paths and keys of `files`.
-    pub(super) fn matches_previous_revision(&self, files: &[HeldFile]) -> bool {
-        let is_unchanged = |file: &HeldFile| {
+    pub(super) fn matches_previous_revision(&self, files: &[PlacedFile]) -> bool {
+        let is_unchanged = |file: &PlacedFile| {
             let previous = self.previous_files.get(file.path.as_str());
             previous.is_some_and(|previous| previous.key == file.key)
         };
@@ -208,7 +190,7 @@ impl<'a> Download<'a> {
 
     /// Builds a file's record from its listing and its response, without a key yet. Fails if the
     /// length differs from the listed one, or if the response is likely to be a gateway's page.
-    fn describe(&self, listed: &RevisionFile, body: &FileBody) -> Result<HeldFile, HoldError> {
+    fn describe(&self, listed: &Item, body: &ItemBody) -> Result<PlacedFile, OrderError> {
         let unknown_digest = None;
         listed.verify(body.length, unknown_digest)?;
         // `has_version` says that the proxy has identified the version of the file, so that a
@@ -240,7 +222,7 @@ impl<'a> Download<'a> {
                     .digest
                     .is_none_or(|listed_digest| task.content() == Some(listed_digest))
         };
-        Ok(HeldFile {
+        Ok(PlacedFile {
             path: listed.path.clone(),
             key: String::new(),
             length: body.length.or(listed.size).unwrap_or(0),
@@ -252,7 +234,7 @@ impl<'a> Download<'a> {
 
     /// Returns the previous revision's file at the same path, if its digest or task shows that it
     /// is the same.
-    fn find_unchanged(&self, file: &HeldFile) -> Option<&'a HeldFile> {
+    fn find_unchanged(&self, file: &PlacedFile) -> Option<&'a PlacedFile> {
         let previous = *self.previous_files.get(file.path.as_str())?;
         let has_same_digest = file.sha256.is_some() && file.sha256 == previous.sha256;
         let has_same_task = file.task.is_some() && file.task == previous.task;
@@ -265,10 +247,10 @@ impl<'a> Download<'a> {
     /// is `known_key`, or without one the hash of the contents.
     async fn finish(
         &self,
-        mut held_file: HeldFile,
+        mut held_file: PlacedFile,
         writer: FileWriter,
         known_key: Option<String>,
-    ) -> Result<HeldFile, HoldError> {
+    ) -> Result<PlacedFile, OrderError> {
         let hash = writer.blake3.finalize();
         let duplicate_key = self.keys_by_hash.get(hash.as_bytes().as_slice()).cloned();
         let key = duplicate_key
@@ -277,7 +259,7 @@ impl<'a> Download<'a> {
         let old_key = std::mem::replace(&mut held_file.key, key);
         let entry_name = self.entry_name.to_owned();
         let renamed = held_file.clone();
-        let pulls = self.context.preheat_context.pulls.clone();
+        let pulls = self.context.reconciler.pulls.clone();
         let finished = self.context.run_disk_work(move |disk| {
             disk.sync_and_mark_complete(&old_key, &writer.file, renamed.length, &hash)?;
             // The swarm may be serving the file from the path of its old key, which the rename
@@ -296,7 +278,7 @@ impl<'a> Download<'a> {
     }
 
     /// Stages a file. Returns it opened for writing, or `None` if it is complete already.
-    async fn stage(&self, held_file: &HeldFile) -> Result<Option<File>, HoldError> {
+    async fn stage(&self, held_file: &PlacedFile) -> Result<Option<File>, OrderError> {
         let entry_name = self.entry_name.to_owned();
         let held_file = held_file.clone();
         let staged = self.context.run_disk_work(move |disk| {
@@ -315,20 +297,21 @@ impl<'a> Download<'a> {
     /// is written.
     async fn write(
         &self,
-        mut body: FileBody,
-        listed: &RevisionFile,
-        held_file: &HeldFile,
+        mut body: ItemBody,
+        listed: &Item,
+        held_file: &PlacedFile,
         task: Option<TaskId>,
         mut writer: FileWriter,
-    ) -> Result<FileWriter, HoldError> {
+    ) -> Result<FileWriter, OrderError> {
         let path = self.context.disk.stored_file_path(&held_file.key);
         loop {
             let mut chunks: Vec<Bytes> = Vec::new();
             let mut collected_bytes = 0;
             let previously_written_bytes = writer.written_bytes;
             while collected_bytes < WRITE_BYTES
-                && let Some(chunk) = body.next_chunk(&self.progress.received_bytes).await?
+                && let Some(chunk) = body.next_chunk().await?
             {
+                self.progress.add_received(chunk.len() as u64);
                 collected_bytes += chunk.len();
                 chunks.push(chunk);
             }
@@ -358,7 +341,7 @@ impl<'a> Download<'a> {
                     length: held_file.length,
                     path: &path,
                 };
-                let pulls = &self.context.preheat_context.pulls;
+                let pulls = &self.context.reconciler.pulls;
                 pulls
                     .replace_cached_copies_with_file(
                         file,
@@ -385,7 +368,7 @@ impl FileWriter {
 
 /// Returns the key of a file whose contents are identified before they are read, by a listed digest
 /// or by a task.
-fn key_from_digest_or_task(url: &Uri, file: &HeldFile) -> Option<String> {
+fn key_from_digest_or_task(url: &Uri, file: &PlacedFile) -> Option<String> {
     let identity = match &file.sha256 {
         // A digest that a hub lists is trusted only for the repository that lists it, so the key
         // includes the hub and the repository.
@@ -404,10 +387,10 @@ fn key_from_digest_or_task(url: &Uri, file: &HeldFile) -> Option<String> {
 /// peers rely on those signatures. Does nothing if the file has no task, or is served already.
 pub(super) async fn start_serving_from_file(
     context: &HoldContext,
-    held_file: &HeldFile,
+    held_file: &PlacedFile,
     check: HashCheck,
-) -> Result<(), HoldError> {
-    let pulls = &context.preheat_context.pulls;
+) -> Result<(), OrderError> {
+    let pulls = &context.reconciler.pulls;
     let path = context.disk.stored_file_path(&held_file.key);
     let length = held_file.length;
     let Some(task) = held_file

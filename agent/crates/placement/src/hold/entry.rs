@@ -1,5 +1,5 @@
-//! Maintains one entry of `hold`: fetches its content while its label selector matches this node,
-//! and removes the content when the selector no longer matches.
+//! Maintains one entry of `hold`: fetches its content while the entry selects this node, and
+//! removes the content when it no longer does.
 //!
 //! An *entry* is an image, a model or a file that the configuration's section `hold` lists, and a
 //! *revision* is one version of its content. An entry's *record* (`HoldRecord`) describes the
@@ -7,36 +7,29 @@
 //! its digest. An entry is stored either in the cache, or as a held *folder* of plain files.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use darter_common::model::Model;
 use darter_config::hold::{HoldEntry, HoldSource};
-use darter_hub::revision::{RateLimited as _, Revision};
-use http::Uri;
+use darter_hub::revision::RateLimited as _;
+use darter_proxy::fetch::Source;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::context::{HoldContext, HoldError};
-use super::disk::DiskError;
+use super::cached::PinSink;
+use super::context::HoldContext;
 use super::download::Download;
+use super::folder::FolderSink;
 use super::labels::LABELS_TTL;
 use super::list::remove;
-use super::model::ModelFetch;
-use super::record::{HoldRecord, hex_digits};
+use super::record::HoldRecord;
 use super::resume::Resumption;
-use super::status::{EntryState, REFUSAL_RETRY_DELAY_MIN, content_id, entry_id};
-use super::{cached, folder, upkeep};
-use crate::preheat::PREHEAT_TIMEOUT;
-use crate::preheat::client::{PreheatClient, PreheatProgress, StaleResponseFlags};
-use crate::preheat::model::HubModel;
-
-/// The delay after the first failure. It doubles with each further one, up to [`RETRY_DELAY_MAX`].
-const RETRY_DELAY_MIN: Duration = Duration::from_secs(2);
-const RETRY_DELAY_MAX: Duration = Duration::from_secs(300);
-
-/// The nodes of a cluster share a rate limit, so they spread their requests over this time after
-/// the limit has ended.
-const RATE_LIMIT_JITTER: Duration = Duration::from_secs(10);
+use super::status::{EntryState, content_id, entry_id};
+use super::{cached, folder, selection, upkeep};
+use crate::error::{DiskError, OrderError};
+use crate::order::{ATTEMPT_TIMEOUT, Destination, Lifetime};
+use crate::progress::Progress;
+use crate::queue::Ticket;
+use crate::reconciler::{Attempt, MemberLocks};
+use crate::retry::{Retries, with_jitter};
 
 /// How often a node checks that it still has an entry.
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
@@ -86,24 +79,21 @@ impl HeldEntry {
     pub(super) async fn maintain(mut self) {
         let context = self.context.clone();
         let entry = self.entry.clone();
-        let is_selected = async || {
-            context
-                .status
-                .labels
-                .is_node_selected(&entry.selector()?)
-                .await
-        };
         let wait_until_deselected = async || {
-            // The node's labels are cached for `LABELS_TTL`, so a faster poll would learn nothing.
-            while is_selected().await != Ok(false) {
+            loop {
+                // The node's labels are cached for this long, so a faster poll would learn nothing.
                 sleep(LABELS_TTL).await;
+                let state = context.status.entry_state(&entry.name).unwrap_or_default();
+                if selection::is_selected(&context, &entry, &state).await == Ok(false) {
+                    return;
+                }
             }
         };
         // If the entry does not select this node, its files are removed at this time. `None` means
         // that they are gone.
         let mut remove_at = Some(Instant::now() + context.status.labels.removal_delay());
         loop {
-            match is_selected().await {
+            match selection::is_selected(&context, &entry, &self.state).await {
                 Ok(true) => {
                     tokio::select! {
                         () = self.fetch_and_check_forever() => {}
@@ -134,40 +124,25 @@ impl HeldEntry {
     /// Fetches the entry now, and again whenever a refresh is due or something is missing.
     async fn fetch_and_check_forever(&mut self) {
         self.update_state(|state| state.problem = None);
-        // Before it has joined the cluster, the agent would fetch from the upstream what its peers
-        // have.
-        let agent_is_ready = self.context.preheat_context.agent_ready_signal.cancelled();
-        agent_is_ready.await;
+        self.context.reconciler.agent_ready_signal.cancelled().await;
         let mut next_attempt_at = Instant::now();
-        let mut retry_delay = RETRY_DELAY_MIN;
+        let mut retries = Retries::new(Lifetime::Held);
         loop {
             let was_ready = self.state.is_ready;
             let is_ready = was_ready && self.check_and_renew().await;
             self.update_state(|state| state.is_ready = is_ready);
             if Instant::now() >= next_attempt_at || was_ready && !is_ready {
                 let outcome = self.attempt_fetch().await;
-                let delay = match &outcome {
+                let retry_delay = match &outcome {
                     Ok(()) => {
-                        retry_delay = RETRY_DELAY_MIN;
-                        self.entry.refresh_interval
+                        retries = Retries::new(Lifetime::Held);
+                        None
                     }
-                    Err(error) => {
-                        let delay = if error.is_refusal() {
-                            retry_delay.max(REFUSAL_RETRY_DELAY_MIN)
-                        } else {
-                            retry_delay
-                        };
-                        retry_delay = RETRY_DELAY_MAX.min(delay * 2);
-                        delay
-                    }
+                    Err(error) => retries.delay_after(error),
                 };
-                // The nodes of a cluster start together, so jitter spreads their requests.
-                next_attempt_at = Instant::now() + delay.mul_f64(rand::random_range(0.9..=1.0));
-                // An error has a pause if it is a rate limit, and the upstream has said how long
-                // that lasts.
-                if let Some(pause) = outcome.err().and_then(|error| error.pause()) {
-                    let jitter = RATE_LIMIT_JITTER.min(pause).mul_f64(rand::random());
-                    next_attempt_at = Instant::now() + pause + jitter;
+                let refresh_delay = with_jitter(self.entry.refresh_interval);
+                next_attempt_at = Instant::now() + retry_delay.unwrap_or(refresh_delay);
+                if outcome.is_err_and(|error| error.pause().is_some()) {
                     self.update_state(|state| state.rate_limited_until = Some(next_attempt_at));
                 }
             }
@@ -192,13 +167,13 @@ impl HeldEntry {
         }
         let checked = folder::check_and_resume_sharing(context, name, &self.record).await;
         let warn =
-            |error: &HoldError| tracing::warn!(entry = name, %error, "a folder fails its check");
+            |error: &OrderError| tracing::warn!(entry = name, %error, "a folder fails its check");
         checked.inspect_err(warn).unwrap_or(false)
     }
 
     /// Fetches the current revision once, and publishes the outcome in the entry's state.
-    async fn attempt_fetch(&mut self) -> Result<(), HoldError> {
-        let progress = Arc::<PreheatProgress>::default();
+    async fn attempt_fetch(&mut self) -> Result<(), OrderError> {
+        let progress = Arc::<Progress>::default();
         let began_at = Instant::now();
         self.update_state(|state| state.progress = Some(progress.clone()));
         // `entry_id` changes with the entry's name, source and options, such as its file patterns.
@@ -209,9 +184,8 @@ impl HeldEntry {
             content_id: content_id(&self.entry),
             ..HoldRecord::default()
         };
-        let stale_responses = Arc::<StaleResponseFlags>::default();
-        let fetch = self.fetch(&mut record, &progress, stale_responses.clone());
-        let fetched = timeout(PREHEAT_TIMEOUT, Box::pin(fetch)).await;
+        let fetch = self.fetch(&mut record, &progress);
+        let fetched = timeout(ATTEMPT_TIMEOUT, Box::pin(fetch)).await;
         let fetched = fetched.unwrap_or_else(|_| Err("it has timed out".to_owned().into()));
         let has_new_upstream_revision = match &record.commit {
             Some(_) => record.commit != self.record.commit,
@@ -219,7 +193,7 @@ impl HeldEntry {
             // The exception is a file that the swarm does not share, whose `task` is `None`. It is
             // downloaded even if it is unchanged.
             None => {
-                progress.total_bytes.load(Ordering::Relaxed) > 0
+                progress.report().total_bytes > 0
                     && self.record.files.iter().all(|file| file.task.is_some())
             }
         };
@@ -250,7 +224,7 @@ impl HeldEntry {
             state.problem = problem;
             state.progress = None;
             state.last_attempt_at = Some(began_at);
-            state.is_refused = outcome.as_ref().is_err_and(HoldError::is_refusal);
+            state.is_refused = outcome.as_ref().is_err_and(OrderError::is_refusal);
             // After a failure, the node's revision may be outdated. An outage or a rate limit alone
             // does not suggest that, so `may_be_outdated` then stays as it was, unless the upstream
             // has shown a new revision.
@@ -259,7 +233,7 @@ impl HeldEntry {
                     || !error.is_outage_or_rate_limit()
                     || state.may_be_outdated
             });
-            state.got_stale_response = stale_responses.has_any.load(Ordering::Relaxed);
+            state.has_declined = outcome.as_ref().is_err_and(OrderError::is_of_this_node);
             state.is_check_rate_limited = is_check_rate_limited;
         });
         outcome
@@ -278,14 +252,14 @@ impl HeldEntry {
 
     /// Returns the message for the operator. For a rate limit or a refusal, the explanation
     /// precedes the upstream's error, because the message may be truncated.
-    fn describe_failure(&self, error: &HoldError) -> String {
+    fn describe_failure(&self, error: &OrderError) -> String {
         if let Some(pause) = error.pause() {
             let minutes = pause.as_secs().div_ceil(60);
             return format!(
                 "it waits for the end of its source's rate limit, at most {minutes} min: {error}"
             );
         }
-        if matches!(error, HoldError::Disk(DiskError::Space { .. })) {
+        if matches!(error, OrderError::Disk(DiskError::Space { .. })) {
             let old_revisions_text = self.context.status.space_used_by_folders().describe_old();
             let advice = self
                 .state
@@ -312,9 +286,9 @@ impl HeldEntry {
     /// Frees the disk space that an attempt has reserved, and its *staged* files, which it has
     /// collected for the folder's next revision. After any `error` other than a lack of space, the
     /// staged files stay for the next attempt.
-    async fn free_attempt_space(&self, error: Option<&HoldError>) {
+    async fn free_attempt_space(&self, error: Option<&OrderError>) {
         let will_resume =
-            error.is_some_and(|error| !matches!(error, HoldError::Disk(DiskError::Space { .. })));
+            error.is_some_and(|error| !matches!(error, OrderError::Disk(DiskError::Space { .. })));
         let name = self.entry.name.clone();
         let freed = self.context.run_disk_work(move |disk| {
             if will_resume {
@@ -336,130 +310,111 @@ impl HeldEntry {
     async fn fetch(
         &mut self,
         record: &mut HoldRecord,
-        progress: &PreheatProgress,
-        stale_responses: Arc<StaleResponseFlags>,
-    ) -> Result<(), HoldError> {
+        progress: &Arc<Progress>,
+    ) -> Result<(), OrderError> {
         let context = &*self.context.clone();
+        // The place is taken at once, so that a later entry whose source responds sooner waits.
+        let ticket = context
+            .queue
+            .enter(context.status.position_of(&self.entry.name), progress);
         self.mark_held_on_disk().await?;
-        let name = &self.entry.name;
-        let source = self.entry.parsed_source()?;
-        let (mut job, image_digest) = context
-            .build_preheat_job(&self.entry, &source, &stale_responses)
+        let order = &context.order(&self.entry)?;
+        let is_same_content = self.record.content_id == record.content_id;
+        let held_files = self.record.files.iter().filter(|_| is_same_content);
+        let largest_file = held_files.max_by_key(|file| file.length).cloned();
+        let known_item = largest_file.as_ref().map(|file| file.path.as_str());
+        let (fetch, version) = context
+            .sign_in(&self.entry, &order.source, known_item)
             .await?;
-        if !self.entry.wants_held_folder {
-            // This limits the job's HTTP client to the bytes that the entry may pin in the cache.
-            // The client also skips the bodies that are still cached from the last revision. It
-            // sends their requests only so that the upstream checks the credentials.
-            cached::configure_client(context, name, &mut job.client, &self.record.pinned_tasks);
-        }
-        record.commit = image_digest.map(hex_digits);
-        // A model always has a hub here, because `build_preheat_job` fails without one.
-        match (&source, &context.preheat_context.hub) {
-            (HoldSource::Model(model), Some(hub)) => {
-                return self
-                    .fetch_model(&job.client, hub, model, record, progress)
-                    .await;
-            }
-            // The upstream does not identify the file's version, so only a new download could show
-            // a change. The file is larger than `record::REDOWNLOAD_BYTES_MAX`, so it is not
-            // downloaded again at each refresh.
-            (HoldSource::File(_), _)
-                if self.state.is_ready && self.record.has_large_unversioned_file() =>
+        let version = version.as_deref();
+        // A record names an image by the digits of its digest.
+        record.commit = version
+            .and_then(|version| version.rsplit(':').next())
+            .map(str::to_owned);
+        let is_current = self.state.is_ready && record.commit == self.record.commit;
+
+        match (&order.source, largest_file) {
+            // This also renews the grant that lets the agent serve the model in an outage.
+            (Source::Model(..), Some(file))
+                if is_current && version.is_some() && self.has_checked_listing =>
             {
+                fetch
+                    .authorize_model(version, &file.path, file.length)
+                    .await?;
                 record.clone_from(&self.record);
             }
-            (HoldSource::File(url), _) if self.entry.wants_held_folder => {
-                // A resumption lets a fetch skip the files of its commit that are complete already.
-                // `folder::fetch` needs one, although this file has no commit.
-                let resumption =
-                    Resumption::load(context, name, progress, &self.record, record).await?;
-                let mut download = Download::new(context, name, &job.client, progress).await?;
-                // This tells the download which files the node has from the previous revision.
-                download.set_previous_if_same_source(&self.record, record);
-                record.files =
-                    folder::fetch(&download, &Revision::from_url(url), &resumption).await?;
+            // Only a new download could show a change, and the file is too large for that.
+            (Source::File(..), _) if is_current && self.record.has_large_unversioned_file() => {
+                record.clone_from(&self.record);
             }
-            // An unchanged image is preheated again too. A registry that blocks an image may still
+            // An unchanged image is fetched again too. A registry that blocks an image may still
             // answer the HEAD for its tag, and an unpacked image needs its lease renewed.
             _ => {
-                record.pinned_tasks =
-                    cached::preheat_and_pin(context, name, job, &source, progress).await?
+                let locks = &MemberLocks::default();
+                let attempt = Attempt {
+                    order,
+                    fetch: &fetch,
+                    version,
+                    progress,
+                    locks,
+                };
+                // Checking the current version downloads nothing, and so need not wait.
+                let ticket = (!is_current).then_some(ticket);
+                let placed = self.place(&attempt, ticket, record).await;
+                self.note_advice(progress, placed.is_ok());
+                placed?;
             }
         }
+        self.state.got_stale_response = fetch.has_got_stale_response();
         Ok(())
     }
 
-    /// Returns whether the node already has the commit of `next`, the record of the revision that
-    /// is being fetched.
-    fn has_commit_of(&self, next: &HoldRecord) -> bool {
-        self.state.is_ready && next.commit.is_some() && next.commit == self.record.commit
+    /// Has the reconciler bring a revision to the entry's destination.
+    async fn place(
+        &mut self,
+        attempt: &Attempt<'_>,
+        ticket: Option<Ticket<'_>>,
+        record: &mut HoldRecord,
+    ) -> Result<(), OrderError> {
+        let context = &*self.context;
+        let reconciler = &context.reconciler;
+        let name = &self.entry.name;
+        let previous = &self.record;
+        let resumption = Resumption::load(context, name, attempt, previous, record).await?;
+        let placed = if attempt.order.destination == Destination::Folder {
+            let download = Download::new(context, name, attempt, previous, record);
+            let sink = FolderSink {
+                download,
+                resumption,
+            };
+            Box::pin(reconciler.fulfil(attempt, sink, ticket)).await?
+        } else {
+            let sink = PinSink::new(context, name, attempt, previous, resumption);
+            let mut placed = Box::pin(reconciler.fulfil(attempt, sink, ticket)).await?;
+            record.pinned_tasks =
+                cached::pin_placed(context, name, attempt, placed.cached.clone()).await?;
+            // In the cache, only a model's files are skipped by later attempts.
+            if !matches!(attempt.order.source, Source::Model(..)) {
+                placed.files.clear();
+            }
+            placed
+        };
+        record.files = placed.files;
+        record.documents = placed.documents;
+        self.has_checked_listing = !placed.lacks_documents;
+        Ok(())
     }
 
-    async fn fetch_model(
-        &mut self,
-        client: &PreheatClient,
-        hub: &Uri,
-        model: &Model,
-        record: &mut HoldRecord,
-        progress: &PreheatProgress,
-    ) -> Result<(), HoldError> {
-        let context = &*self.context.clone();
-        let patterns = self.entry.patterns.clone();
-        let model = HubModel::new(
-            client,
-            &context.preheat_context.pulls,
-            hub,
-            model,
-            &patterns,
-        );
-        let held_files = self
-            .record
-            .files
-            .iter()
-            .filter(|_| self.record.content_id == record.content_id);
-        let largest_held_file = held_files.max_by_key(|file| file.length);
-        // The hub's response for any file names the current commit. The agent asks about a file
-        // that this node already has, if there is one.
-        record.commit = model
-            .resolve_commit(largest_held_file.map(|file| file.path.as_str()))
-            .await?;
-        // If the node has this commit already, `authorize` requests one byte of the largest file.
-        // The hub then checks the credentials, which it may not do for a small file. The request
-        // also renews the grant that lets the agent serve the model in an outage.
-        if let Some(file) =
-            largest_held_file.filter(|_| self.has_checked_listing && self.has_commit_of(record))
-        {
-            model
-                .authorize(record.commit.as_deref(), &file.path, Some(file.length))
-                .await?;
-            record.clone_from(&self.record);
-            return Ok(());
+    /// Keeps the advice on a model's formats. A failed attempt may not have got to the listing.
+    fn note_advice(&mut self, progress: &Progress, has_succeeded: bool) {
+        let advice = progress.report().notice;
+        if advice == self.state.weight_format_advice || advice.is_none() && !has_succeeded {
+            return;
         }
-        let revision = model.list_and_authorize(record.commit.clone()).await?;
-        // There is advice if the files have the weights in several formats, or have no weights.
-        let advice = model.weight_format_advice(&revision);
-        if let Some(advice) = advice
-            .as_ref()
-            .filter(|_| advice != self.state.weight_format_advice)
-        {
+        if let Some(advice) = &advice {
             tracing::warn!(entry = self.entry.name, "{advice}");
         }
-        self.update_state(|state| state.weight_format_advice = advice);
-        let fetch = ModelFetch {
-            context,
-            entry_name: &self.entry.name,
-            client,
-            model: &model,
-            previous: &self.record,
-            progress,
-        };
-        if self.entry.wants_held_folder {
-            fetch.fetch_into_folder(&revision, record).await?;
-        } else {
-            fetch.fetch_into_cache(&revision, record).await?;
-        }
-        self.has_checked_listing = !model.lacks_documents_temporarily();
-        Ok(())
+        self.state.weight_format_advice = advice;
     }
 
     /// Marks the entry on the disk as one that this node holds, and saves its settings for how long
@@ -473,7 +428,7 @@ impl HeldEntry {
     }
 
     /// Saves the record of a fetched revision, and marks the entry as ready.
-    async fn finish_revision(&mut self, record: HoldRecord) -> Result<(), HoldError> {
+    async fn finish_revision(&mut self, record: HoldRecord) -> Result<(), OrderError> {
         if record != self.record {
             let name = self.entry.name.clone();
             let record_to_save = record.clone();

@@ -6,81 +6,115 @@
 //! one copy.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
-use darter_hub::revision::Revision;
+use darter_proxy::fetch::{Item, Listing};
 use darter_tracker::TaskId;
 
-use super::context::{HoldContext, HoldError};
+use super::context::HoldContext;
 use super::download::{self, Download, HashCheck};
-use super::record::{HeldFile, HoldRecord, hex_digits};
+use super::record::{HoldRecord, hex_digits};
 use super::resume::Resumption;
+use crate::error::OrderError;
+use crate::sink::{Placed, PlacedFile, Sink};
 
-/// Fetches the files of a revision that the node lacks, and then makes the whole revision visible
-/// to pods in one step. `resumption` knows the files that were complete before this attempt.
-pub(super) async fn fetch(
-    download: &Download<'_>,
-    revision: &Revision,
-    resumption: &Resumption<'_>,
-) -> Result<Vec<HeldFile>, HoldError> {
-    let context = download.context;
-    let sha256s_of_all_entries = context
-        .run_disk_work(|disk| Ok(disk.complete_file_sha256s()?))
-        .await?;
-    let lacking_files = revision.files().iter().filter(|file| {
-        let is_stored = file
-            .digest
-            .is_some_and(|digest| sha256s_of_all_entries.contains(&hex_digits(digest)));
-        !is_stored && !resumption.was_complete_outside_cache(file)
-    });
-    let lacking_bytes = lacking_files
-        .filter_map(|file| file.size)
-        .fold(0, u64::saturating_add);
-    download
-        .progress
-        .total_bytes
-        .store(revision.total_known_bytes(), Ordering::Relaxed);
-    let entry_name = download.entry_name.to_owned();
-    // This also reserves the disk space for `lacking_bytes`.
-    context
-        .run_disk_work(move |disk| disk.begin_revision(&entry_name, lacking_bytes))
-        .await?;
+/// An entry's next revision, which becomes visible to pods in one step.
+pub(super) struct FolderSink<'a> {
+    pub(super) download: Download<'a>,
+    pub(super) resumption: Resumption<'a>,
+}
 
-    let files = resumption.reuse_or_fetch_all(revision, download).await?;
-    let entry_name = download.entry_name.to_owned();
-    let is_unchanged = download.matches_previous_revision(&files);
-    let publish = context.run_disk_work(move |disk| {
-        if !is_unchanged || !disk.has_complete_folder(&entry_name, &files) {
-            disk.publish(&entry_name, &files)?;
+impl Sink for FolderSink<'_> {
+    async fn prepare(&mut self, listing: &Listing) -> Result<(), OrderError> {
+        let context = self.download.context;
+        let stored =
+            context.run_disk_work(|disk| Ok((disk.complete_file_sha256s()?, disk.keys_by_hash()?)));
+        let (sha256s_of_all_entries, keys_by_hash) = stored.await?;
+        self.download.keys_by_hash = keys_by_hash;
+        let lacking_files = listing.items.iter().filter(|file| {
+            let is_stored = file
+                .digest
+                .is_some_and(|digest| sha256s_of_all_entries.contains(&hex_digits(digest)));
+            !is_stored && !self.resumption.was_complete_outside_cache(file)
+        });
+        let lacking_bytes = lacking_files
+            .filter_map(|file| file.size)
+            .fold(0, u64::saturating_add);
+        let entry_name = self.download.entry_name.to_owned();
+        // This also reserves the disk space for `lacking_bytes`.
+        let begun =
+            context.run_disk_work(move |disk| disk.begin_revision(&entry_name, lacking_bytes));
+        Ok(begun.await?)
+    }
+
+    async fn store(&self, listing: &Listing, item: &Item) -> Result<PlacedFile, OrderError> {
+        if let Some(earlier) = self.resumption.earlier_file(item)
+            && self.download.reuse(earlier).await?
+        {
+            return Ok(self.resumption.reuse(earlier));
         }
-        Ok(files)
-    });
-    Ok(publish.await?)
+        let file = self
+            .download
+            .fetch(item, listing.small_files.as_ref())
+            .await?;
+        self.resumption.record(file).await
+    }
+
+    async fn complete(
+        &self,
+        listing: &Listing,
+        files: Vec<PlacedFile>,
+    ) -> Result<Placed, OrderError> {
+        let Download {
+            context,
+            entry_name,
+            ..
+        } = self.download;
+        let name = entry_name.to_owned();
+        let is_unchanged = self.download.matches_previous_revision(&files);
+        let publish = context.run_disk_work(move |disk| {
+            if !is_unchanged || !disk.has_complete_folder(&name, &files) {
+                disk.publish(&name, &files)?;
+            }
+            Ok(files)
+        });
+        let files = publish.await?;
+        let documents = store_hub_documents(context, entry_name, &listing.documents).await?;
+        // In the background, the hub's adapter has also cached each file that is too short for the
+        // swarm. The folder serves those files instead, and the cache drops its copies.
+        for file in &files {
+            download::start_serving_from_file(context, file, HashCheck::Needed).await?;
+        }
+        Ok(Placed {
+            files,
+            documents,
+            ..Placed::default()
+        })
+    }
 }
 
 /// Stores the hub's documents beside an entry's folder, where the cache cannot evict them. The
 /// *documents* are the responses of the model hub's API that list the revision's files and describe
 /// the revision. Each is given with the task under which the swarm shares it.
-pub(super) async fn store_hub_documents(
+async fn store_hub_documents(
     context: &HoldContext,
     entry_name: &str,
-    documents: BTreeMap<TaskId, Bytes>,
-) -> Result<Vec<HeldFile>, HoldError> {
+    documents: &BTreeMap<TaskId, Bytes>,
+) -> Result<Vec<PlacedFile>, OrderError> {
     let entry_name = entry_name.to_owned();
     let contents = Vec::from_iter(documents.values().cloned());
     let keys = context
         .run_disk_work(move |disk| Ok(disk.replace_documents(&entry_name, &contents)?))
         .await?;
     let mut stored = Vec::new();
-    for ((task, bytes), key) in documents.into_iter().zip(keys) {
+    for ((task, bytes), key) in documents.iter().zip(keys) {
         // A document has no path, because pods do not see it. Its key is its name on the disk.
-        let document = HeldFile {
+        let document = PlacedFile {
             path: String::new(),
             key,
             length: bytes.len() as u64,
             sha256: None,
-            task: Some(task),
+            task: Some(*task),
             // `false` would mean that the upstream does not identify the file's version, so that
             // only another download could reveal a change.
             has_version: true,
@@ -102,7 +136,7 @@ pub(super) async fn check_and_resume_sharing(
     context: &HoldContext,
     entry_name: &str,
     record: &HoldRecord,
-) -> Result<bool, HoldError> {
+) -> Result<bool, OrderError> {
     for file in record.files_and_documents_outside_cache() {
         // This does nothing for a file that has no task, or is being served already.
         download::start_serving_from_file(context, file, HashCheck::Needed).await?;

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use darter_common::labels::{LabelSelector, Labels, ZONE_LABEL};
 use darter_config::Config;
+use darter_config::hold::HoldNodes;
 use darter_discovery::kubernetes::{self, ZONE as TOPOLOGY_ZONE_LABEL};
 use darter_tracker::Role;
 use tokio::sync::Mutex;
@@ -52,13 +53,22 @@ impl NodeLabels {
         }
     }
 
-    /// Returns whether a selector matches this node. A label in the configuration overrides the
-    /// Kubernetes node's label of the same name. A seed is never selected, because it only stores
-    /// blobs for the others and runs no workloads.
-    pub(super) async fn is_node_selected(&self, selector: &LabelSelector) -> Result<bool, String> {
-        if self.is_seed {
-            return Ok(false);
+    /// Returns whether this node may be among an entry's nodes. A seed runs no workloads, and so
+    /// counts only for a number of nodes.
+    pub(super) async fn is_eligible(&self, nodes: &HoldNodes) -> Result<bool, String> {
+        match nodes.count {
+            Some(_) => self.matches(&nodes.labels).await,
+            None => self.is_node_selected(&nodes.labels).await,
         }
+    }
+
+    /// Returns whether this node has the labels, and is no seed.
+    pub(super) async fn is_node_selected(&self, selector: &LabelSelector) -> Result<bool, String> {
+        Ok(!self.is_seed && self.matches(selector).await?)
+    }
+
+    /// A label in the configuration overrides the Kubernetes node's label of the same name.
+    async fn matches(&self, selector: &LabelSelector) -> Result<bool, String> {
         if selector.selects_every_node() {
             return Ok(true);
         }

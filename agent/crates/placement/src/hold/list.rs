@@ -116,7 +116,7 @@ pub(super) async fn remove(context: &HoldContext, name: &str) -> bool {
                 // `sweep_old_revisions` deletes only from held folders. `cache.sweep` evicts the
                 // blobs that have been unused for longer than the cache allows, and further ones if
                 // the cache exceeds its limits.
-                let cache = &context.preheat_context.store;
+                let cache = &context.reconciler.store;
                 cache.sweep().await;
                 tracing::info!(entry = name, "an entry was removed");
             }

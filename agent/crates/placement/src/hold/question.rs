@@ -45,6 +45,10 @@ pub enum HoldState {
     Unselected,
     /// The member's configuration lacks the entry, or has a different entry under the same name.
     EntryNotConfigured,
+    /// The entry is for a number of nodes. The member could be one, but is not needed.
+    Spare,
+    /// The member first downloads an earlier entry of its list.
+    Queued,
     /// The member is downloading the entry, is about to, or has yet to finish the check that
     /// `upstream_check_age_max` demands.
     Working {
@@ -66,4 +70,6 @@ pub enum HoldState {
     /// The entry is not ready for this reason, such as a failed download or a rate limit. The
     /// member may still have an earlier revision.
     Failed(String),
+    /// The member lacks the entry for a reason of its own, such as a lack of room.
+    Declined(String),
 }

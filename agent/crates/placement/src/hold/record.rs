@@ -11,6 +11,8 @@ use darter_store::SavedFile;
 use darter_tracker::{Digest, TaskId};
 use serde::{Deserialize, Serialize};
 
+use crate::sink::PlacedFile;
+
 /// The file `.darter/entries/NAME/record` of the entry NAME. Its body is a [`HoldRecord`] in JSON.
 pub(super) const RECORD_FILE: SavedFile = SavedFile {
     name: "record",
@@ -40,17 +42,17 @@ pub(super) struct HoldRecord {
     #[serde(rename = "cached")]
     pub(super) pinned_tasks: Vec<(TaskId, u64)>,
     /// The files of the entry's held folder, or those of a model that stays in the cache.
-    pub(super) files: Vec<HeldFile>,
+    pub(super) files: Vec<PlacedFile>,
     /// For a held folder, the responses of the model hub's API that describe the commit and list
     /// its files. Clients need these *documents* in an outage. A document's `path` is empty,
     /// because pods do not see it.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub(super) documents: Vec<HeldFile>,
+    pub(super) documents: Vec<PlacedFile>,
 }
 
 impl HoldRecord {
     /// Returns the files and documents that lie in `.darter/files`.
-    pub(super) fn files_and_documents_outside_cache(&self) -> impl Iterator<Item = &HeldFile> {
+    pub(super) fn files_and_documents_outside_cache(&self) -> impl Iterator<Item = &PlacedFile> {
         self.files
             .iter()
             .chain(&self.documents)
@@ -63,32 +65,6 @@ impl HoldRecord {
         self.files
             .iter()
             .any(|file| !file.has_version && file.length > REDOWNLOAD_BYTES_MAX)
-    }
-}
-
-/// A file of a revision.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct HeldFile {
-    /// The file's path in the held folder, or in the repository of a model that stays in the cache.
-    pub(super) path: String,
-    /// The file's name in `.darter/files`. The name is empty for a file in the cache.
-    pub(super) key: String,
-    pub(super) length: u64,
-    /// The SHA-256 that the model hub lists for the file, in hexadecimal. It is not recorded for a
-    /// file in the cache.
-    pub(super) sha256: Option<String>,
-    /// The task under which the swarm shares the file, or `None` if peers cannot get the file from
-    /// this node.
-    pub(super) task: Option<TaskId>,
-    /// Whether the upstream identifies the file's version, so that a change shows without a
-    /// download.
-    pub(super) has_version: bool,
-}
-
-impl HeldFile {
-    /// Returns whether the file lies in `.darter/files`, and not in the cache.
-    pub(super) fn is_stored_for_folder(&self) -> bool {
-        !self.key.is_empty()
     }
 }
 

@@ -8,63 +8,51 @@
 //! this node are requested again too.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::Ordering;
 
-use darter_hub::revision::{Revision, RevisionFile};
-use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use darter_proxy::fetch::{Item, Source};
 
-use super::context::{HoldContext, HoldError};
-use super::record::{HeldFile, HoldRecord};
-use crate::preheat::client::{CONCURRENT_DOWNLOADS, PreheatProgress};
-
-/// The place where an entry's files are stored: a held folder, or the cache.
-pub(super) trait Destination: Sync {
-    /// Adds `file`, which was complete before this attempt, to the new revision. Returns `false` if
-    /// this destination does not have the file.
-    fn reuse(&self, file: &HeldFile) -> impl Future<Output = Result<bool, HoldError>> + Send;
-
-    /// Downloads a file.
-    fn fetch(
-        &self,
-        file: &RevisionFile,
-    ) -> impl Future<Output = Result<HeldFile, HoldError>> + Send;
-}
+use super::context::HoldContext;
+use super::record::HoldRecord;
+use crate::error::OrderError;
+use crate::progress::Progress;
+use crate::reconciler::Attempt;
+use crate::sink::PlacedFile;
 
 /// The files of a revision that were complete before this attempt.
 pub(super) struct Resumption<'a> {
     context: &'a HoldContext,
     entry_name: &'a str,
-    progress: &'a PreheatProgress,
+    progress: &'a Progress,
     /// The files by their paths. It is `None` if the revision has no commit. A file may then change
     /// between two attempts, so none is reused and no progress is recorded.
-    earlier_files: Option<BTreeMap<String, HeldFile>>,
+    earlier_files: Option<BTreeMap<String, PlacedFile>>,
 }
 
 impl<'a> Resumption<'a> {
     /// Finds the complete files of the revision that is about to be fetched. `next` is the record
     /// of that revision, and `previous` that of the entry's last complete one. Two records are of
     /// the same revision if they have the same content ID and commit. The *content ID* identifies
-    /// what the entry holds, such as a model, whatever its revision. An image's digest counts as
-    /// its commit.
+    /// what the entry holds, such as a model, whatever its revision.
     pub(super) async fn load(
         context: &'a HoldContext,
         entry_name: &'a str,
-        progress: &'a PreheatProgress,
+        attempt: &Attempt<'a>,
         previous: &HoldRecord,
         next: &HoldRecord,
-    ) -> Result<Self, HoldError> {
+    ) -> Result<Self, OrderError> {
         let mut resumption = Self {
             context,
             entry_name,
-            progress,
+            progress: attempt.progress,
             earlier_files: None,
         };
-        let Some(commit) = &next.commit else {
+        // A registry may block one blob of an image, so each is requested at each attempt.
+        let (Source::Model(..), Some(commit)) = (&attempt.order.source, &next.commit) else {
             return Ok(resumption);
         };
         let revision_id = blake3::keyed_hash(&next.content_id, commit.as_bytes()).to_string();
         let entry_name = entry_name.to_owned();
-        // The entry has one progress file, to which `record_progress` appends. `resume` reads that
+        // The entry has one progress file, to which `record` appends. `resume` reads that
         // file, or starts a new one if the file belongs to another revision.
         let files_of_earlier_attempts =
             context.run_disk_work(move |disk| Ok(disk.resume(&entry_name, &revision_id)?));
@@ -82,57 +70,33 @@ impl<'a> Resumption<'a> {
         Ok(resumption)
     }
 
-    fn earlier_file(&self, file: &RevisionFile) -> Option<&HeldFile> {
+    pub(super) fn earlier_file(&self, file: &Item) -> Option<&PlacedFile> {
         self.earlier_files.as_ref()?.get(&file.path)
     }
 
     /// Returns whether a file was complete before this attempt, and was stored in `.darter/files`
     /// for a held folder, rather than in the cache.
-    pub(super) fn was_complete_outside_cache(&self, file: &RevisionFile) -> bool {
+    pub(super) fn was_complete_outside_cache(&self, file: &Item) -> bool {
         self.earlier_file(file)
-            .is_some_and(HeldFile::is_stored_for_folder)
+            .is_some_and(PlacedFile::is_stored_for_folder)
     }
 
-    /// Brings all files of `revision` to `destination`, and returns them in the order of their
-    /// paths.
-    pub(super) async fn reuse_or_fetch_all(
-        &self,
-        revision: &Revision,
-        destination: &impl Destination,
-    ) -> Result<Vec<HeldFile>, HoldError> {
-        let files = revision.files();
-        let downloads = stream::iter(0..files.len())
-            .map(|index| self.reuse_or_fetch(&files[index], destination));
-        let mut held_files: Vec<_> = downloads
-            .buffer_unordered(CONCURRENT_DOWNLOADS)
-            .try_collect()
-            .await?;
-        held_files.sort_by(|one, other| one.path.cmp(&other.path));
-        Ok(held_files)
+    /// Counts an earlier file as received.
+    pub(super) fn reuse(&self, earlier: &PlacedFile) -> PlacedFile {
+        self.progress.add_received(earlier.length);
+        earlier.clone()
     }
 
-    async fn reuse_or_fetch(
-        &self,
-        file: &RevisionFile,
-        destination: &impl Destination,
-    ) -> Result<HeldFile, HoldError> {
-        if let Some(earlier) = self.earlier_file(file)
-            && destination.reuse(earlier).await?
-        {
-            self.progress
-                .received_bytes
-                .fetch_add(earlier.length, Ordering::Relaxed);
-            return Ok(earlier.clone());
+    /// Saves that a file is complete, so that a later attempt can skip it.
+    pub(super) async fn record(&self, file: PlacedFile) -> Result<PlacedFile, OrderError> {
+        if self.earlier_files.is_none() {
+            return Ok(file);
         }
-        let held_file = destination.fetch(file).await?;
-        if self.earlier_files.is_some() {
-            let entry_name = self.entry_name.to_owned();
-            let held_file = held_file.clone();
-            let recording = self
-                .context
-                .run_disk_work(move |disk| Ok(disk.record_progress(&entry_name, &held_file)?));
-            recording.await?;
-        }
-        Ok(held_file)
+        let entry_name = self.entry_name.to_owned();
+        let recorded = self.context.run_disk_work(move |disk| {
+            disk.record_progress(&entry_name, &file)?;
+            Ok(file)
+        });
+        Ok(recorded.await?)
     }
 }

@@ -7,14 +7,13 @@
 //! which is how long ago the entry's last attempt may have begun.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use darter_common::labels::LabelSelector;
 use darter_common::lock::lock;
 use darter_common::readable::abbreviated_list;
-use darter_config::hold::{ENTRIES_MAX, HoldEntry, HoldSource};
+use darter_config::hold::{ENTRIES_MAX, HoldEntry, HoldNodes, HoldSource};
 use darter_config::{Config, Problems};
 use darter_exchange::command::MatchLabels;
 use darter_exchange::questions::Answerers;
@@ -26,15 +25,12 @@ use tokio::time::Instant;
 use super::disk::FolderSpace;
 use super::labels::NodeLabels;
 use super::question::{HoldQuery, HoldReport, HoldState, ReportHold};
-use crate::preheat::client::PreheatProgress;
+use crate::progress::{Progress, ProgressReport};
+use crate::retry::REFUSAL_DELAY_MIN;
 
 /// The length limit for the reason of a failure, so that the reasons of all entries fit into one
 /// message to another member.
 const REASON_CHARS_MAX: usize = 400;
-
-/// The shortest time from the start of an attempt that an upstream has refused to the next attempt.
-/// Repeated wrong passwords can lock an account.
-pub(super) const REFUSAL_RETRY_DELAY_MIN: Duration = Duration::from_secs(30);
 
 /// The shortest delay between the attempts that a wait triggers to find out whether a rate limit
 /// has ended.
@@ -59,7 +55,7 @@ pub struct HoldStatus {
     /// Why the newest configuration file was rejected, if it was.
     rejection: Mutex<Option<String>>,
     pub(super) labels: NodeLabels,
-    /// The state of each entry whose label selector matches this node, by the entry's name.
+    /// The state of each entry that selects this node, by the entry's name.
     states: Mutex<BTreeMap<String, EntryState>>,
     space_used_by_folders: Mutex<FolderSpace>,
 }
@@ -80,11 +76,13 @@ pub(super) struct EntryState {
     /// before that time.
     pub(super) rate_limited_until: Option<Instant>,
     /// The progress of the attempt that is running, if there is one.
-    pub(super) progress: Option<Arc<PreheatProgress>>,
+    pub(super) progress: Option<Arc<Progress>>,
     /// When the last finished attempt began.
     pub(super) last_attempt_at: Option<Instant>,
     /// Whether the upstream has refused the last attempt.
     pub(super) is_refused: bool,
+    /// Whether the last attempt has failed for a cause on this node, such as a lack of room.
+    pub(super) has_declined: bool,
     /// Whether the revision on this node may be outdated. That is so if the last attempt found a
     /// new revision and failed to fetch it, or if it failed for any reason but an outage or a rate
     /// limit. Once set, it stays set until an attempt succeeds.
@@ -99,24 +97,29 @@ pub(super) struct EntryState {
 }
 
 impl EntryState {
-    /// Both numbers are those of the running attempt, or 0 if none is running.
-    fn received_and_total_bytes(&self) -> (u64, u64) {
-        self.progress.as_ref().map_or((0, 0), |progress| {
-            (
-                progress.received_bytes.load(Ordering::Relaxed),
-                progress.total_bytes.load(Ordering::Relaxed),
-            )
-        })
+    /// Returns the progress of the running attempt, or zeros if none is running.
+    fn progress_report(&self) -> ProgressReport {
+        let report = self.progress.as_ref().map(|progress| progress.report());
+        report.unwrap_or_default()
     }
 
     /// Returns the state for a query. If the last attempt is older than the query allows, this
     /// starts a new one, unless one is running or a refusal or a rate limit delays it.
     fn report(&self, query: &HoldQuery) -> HoldState {
         let truncated = |text: &String| text.chars().take(REASON_CHARS_MAX).collect();
-        let (received_bytes, total_bytes) = self.received_and_total_bytes();
-        let working = HoldState::Working {
-            done: received_bytes,
-            bytes: total_bytes,
+        let ProgressReport {
+            received_bytes,
+            total_bytes,
+            is_queued,
+            ..
+        } = self.progress_report();
+        let working = if is_queued {
+            HoldState::Queued
+        } else {
+            HoldState::Working {
+                done: received_bytes,
+                bytes: total_bytes,
+            }
         };
         let problem = self.problem.as_ref().map(truncated);
         let attempt_age = self.last_attempt_at.map(|at| at.elapsed());
@@ -129,7 +132,7 @@ impl EntryState {
                 .upstream_check_age_max
                 .is_some_and(|max| attempt_age.is_none_or(|age| age > max));
         let retry_delay = if self.is_refused {
-            REFUSAL_RETRY_DELAY_MIN
+            REFUSAL_DELAY_MIN
         } else if awaits_end_of_rate_limit {
             RATE_LIMITED_RETRY_DELAY_MIN
         } else {
@@ -174,6 +177,9 @@ impl EntryState {
                 let problem = problem.or_else(|| self.got_stale_response.then(outage_note));
                 let problem = problem.or_else(|| self.weight_format_advice.as_ref().map(truncated));
                 HoldState::Ready { commit, problem }
+            }
+            Some(problem) if received_bytes == 0 && self.has_declined => {
+                HoldState::Declined(problem)
             }
             Some(problem) if received_bytes == 0 => HoldState::Failed(problem),
             _ => working,
@@ -229,14 +235,23 @@ impl HoldStatus {
         lock(&self.applied).entries.clone()
     }
 
+    /// Returns an entry's position in the applied list, which is its place in the queue.
+    pub(super) fn position_of(&self, name: &str) -> usize {
+        let position = self.entries().iter().position(|entry| entry.name == name);
+        position.unwrap_or(ENTRIES_MAX)
+    }
+
+    pub(super) fn entry_state(&self, name: &str) -> Option<EntryState> {
+        lock(&self.states).get(name).cloned()
+    }
+
     /// Marks `list` as applied. The caller must have cleared the states of the entries that `list`
     /// changes.
     pub(super) fn set_applied(&self, list: HoldList) {
         *lock(&self.applied) = list;
     }
 
-    /// Replaces the state of an entry. An entry has no state while its label selector does not
-    /// match this node.
+    /// Replaces the state of an entry. An entry has no state while it does not select this node.
     pub(super) fn set_entry_state(&self, name: &str, state: Option<EntryState>) {
         let mut states = lock(&self.states);
         states.remove(name);
@@ -278,14 +293,17 @@ impl HoldStatus {
             .find(|entry| entry_id(entry) == query.entry_id);
         let reported =
             entry.and_then(|entry| Some(lock(&self.states).get(&entry.name)?.report(query)));
-        let is_selected = match query.node_selector.parse::<LabelSelector>() {
-            Ok(selector) => self.labels.is_node_selected(&selector).await,
-            Err(error) => Err(format!("nodes: {error}")),
+        let nodes = query.node_selector.parse::<HoldNodes>();
+        let is_selected = match &nodes {
+            Ok(nodes) => self.labels.is_eligible(nodes).await,
+            Err(error) => Err(error.clone()),
         };
+        let is_by_number = nodes.is_ok_and(|nodes| nodes.count.is_some());
         match (is_selected, reported) {
             (Ok(false), _) => HoldState::Unselected,
             (_, Some(reported)) => reported,
             (Err(error), None) => HoldState::Failed(error.chars().take(REASON_CHARS_MAX).collect()),
+            (Ok(true), None) if entry.is_some() && is_by_number => HoldState::Spare,
             // The entry is in this node's list, but work on it has not begun yet.
             (Ok(true), None) if entry.is_some() => HoldState::Working { done: 0, bytes: 0 },
             (Ok(true), None) => HoldState::EntryNotConfigured,
@@ -338,7 +356,11 @@ impl HoldStatus {
             .set(to_gauge_value(space.old_bytes));
         let states = lock(&self.states);
         metrics.set_hold_gauges(states.iter().map(|(name, state)| {
-            let (received_bytes, total_bytes) = state.received_and_total_bytes();
+            let ProgressReport {
+                received_bytes,
+                total_bytes,
+                ..
+            } = state.progress_report();
             let missing_bytes = total_bytes.saturating_sub(received_bytes);
             let is_ready = state.is_ready && !state.may_be_outdated;
             (name.as_str(), is_ready, missing_bytes)

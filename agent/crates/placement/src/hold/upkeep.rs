@@ -18,8 +18,8 @@ use darter_exchange::pull::repair::SCRUB_BYTES_PER_SECOND;
 use tokio::time::sleep;
 
 use super::context::HoldContext;
-use super::disk::DiskError;
-use super::record::HeldFile;
+use crate::error::DiskError;
+use crate::sink::PlacedFile;
 
 /// How often the agent looks for old revisions that are due, such as those that no pod mounts any
 /// more.
@@ -39,7 +39,7 @@ pub(super) async fn sweep_old_revisions(context: &HoldContext) {
     if usage.bytes < earlier_usage.bytes {
         // The cache has a sweep of its own, in which it forgets the blobs that it served from the
         // deleted files.
-        context.preheat_context.store.sweep().await;
+        context.reconciler.store.sweep().await;
     }
     // `mounted` names the entries with an old revision that a pod has mounted, and `unknown` those
     // with an old revision of which the agent cannot tell whether it is in use. The disk usage is
@@ -77,7 +77,7 @@ pub(super) async fn keep_scrubbing(context: &HoldContext, interval: Option<Durat
 
 async fn scrub(context: &HoldContext, limit: &BandwidthLimit) -> Result<(), DiskError> {
     let files_by_key = context.run_disk_work(|disk| {
-        let mut files_by_key = BTreeMap::<String, Vec<HeldFile>>::new();
+        let mut files_by_key = BTreeMap::<String, Vec<PlacedFile>>::new();
         // An entry's *record* lists what has been fetched for it. Some entries have no folder, and
         // their files stay in the cache. The cache scrubs those files itself, so they are left out
         // here.
@@ -99,7 +99,7 @@ async fn scrub(context: &HoldContext, limit: &BandwidthLimit) -> Result<(), Disk
         if hash_matches(context, &key, limit).await.unwrap_or(false) {
             continue;
         }
-        let pulls = context.preheat_context.pulls.clone();
+        let pulls = context.reconciler.pulls.clone();
         let discard = context.run_disk_work(move |disk| {
             // The file may have been deleted or written anew while it was read. So it is discarded
             // only if the file and its saved hash still exist, and a second check shows that they

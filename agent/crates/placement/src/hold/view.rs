@@ -27,8 +27,8 @@ pub struct EntryView {
     pub name: String,
     /// The image, the model or the file's URL. A URL's secrets are removed.
     pub source: String,
-    /// The number of nodes that the entry's label selector matches. A node also counts if it is
-    /// unknown whether the selector matches, for example because the node does not reply.
+    /// The number of nodes that the entry names, or else that its label selector matches. A node
+    /// also counts if that is unknown, for example because the node does not reply.
     pub nodes: usize,
     /// The number of those nodes that have all of the entry.
     pub ready: usize,
@@ -74,7 +74,7 @@ impl EntryView {
         let selected = Vec::from_iter(
             node_states
                 .iter()
-                .filter(|(_, state)| *state != HoldState::Unselected),
+                .filter(|(_, state)| !matches!(state, HoldState::Unselected | HoldState::Spare)),
         );
         let is_ready = |(_, state): &&&(&str, HoldState)| matches!(state, HoldState::Ready { .. });
         let ready_count = selected.iter().filter(is_ready).count();
@@ -108,7 +108,16 @@ impl EntryView {
             .for_each(|nodes| nodes.sort_unstable());
         let line = |(state, nodes)| format!("{}: {state}", abbreviated_list(nodes));
         let mut states = Vec::from_iter(nodes_by_state_text.into_iter().map(line));
-        if selected.is_empty() {
+        let count = entry.nodes().ok().and_then(|nodes| nodes.count);
+        let wanted_count = count.map_or(selected.len(), usize::from);
+        let is_eligible = |(_, state): &&(&str, HoldState)| *state != HoldState::Unselected;
+        let eligible_count = node_states.iter().filter(is_eligible).count();
+        if (1..wanted_count).contains(&eligible_count) {
+            states.push(format!(
+                "only {eligible_count} of the cluster's nodes can hold it"
+            ));
+        }
+        if eligible_count == 0 {
             states.push(format!(
                 "no node matches the selector {}",
                 entry.node_selector
@@ -120,9 +129,9 @@ impl EntryView {
                 Ok(HoldSource::Image(_) | HoldSource::Model(_)) => entry.source.clone(),
                 _ => redact(&entry.source),
             },
-            nodes: selected.len(),
-            ready: ready_count,
-            is_ready: knows_all_members && ready_count > 0 && ready_count == selected.len(),
+            nodes: wanted_count,
+            ready: ready_count.min(wanted_count),
+            is_ready: knows_all_members && ready_count > 0 && ready_count >= wanted_count,
             states,
         }
     }
@@ -144,9 +153,10 @@ fn describe(state: &HoldState, working_text: &str) -> String {
             )
         }
         HoldState::Working { .. } => working_text.to_owned(),
-        HoldState::Failed(reason) => reason.clone(),
-        // `Unselected` does not occur, because the caller leaves those nodes out.
-        HoldState::EntryNotConfigured | HoldState::Unselected => {
+        HoldState::Queued => "waiting for an earlier entry".to_owned(),
+        HoldState::Failed(reason) | HoldState::Declined(reason) => reason.clone(),
+        // The caller leaves out the nodes that are unselected or spare.
+        HoldState::EntryNotConfigured | HoldState::Unselected | HoldState::Spare => {
             "its configuration does not have this entry yet".to_owned()
         }
     }
@@ -178,10 +188,11 @@ pub async fn collect_entry_views(
     // Each node's name, and its states in the order of `entries`.
     let mut nodes = vec![(local_report.name, local_report.states)];
     let peer_responses = peer_responses.into_iter().flatten();
-    // No entry selects a seed, so a seed is not counted even if it does not reply.
-    for (member, response) in peer_responses.filter(|(member, _)| member.role != Role::Seed) {
+    for (member, response) in peer_responses {
         nodes.push(match response {
             Some(report) => (report.name, report.states),
+            // A seed is selected only by a number, which other nodes then make up.
+            None if member.role == Role::Seed => continue,
             None => {
                 let states = vec![HoldState::Failed("no answer".to_owned()); queries.len()];
                 (member.peer_address.to_string(), states)

@@ -1,11 +1,9 @@
 //! The responses of the admin port's `/preheats`, which the agent writes and `darter preheat`
 //! reads.
 
-use std::collections::BTreeMap;
-
-use darter_common::readable::{abbreviated_list, sanitized};
-use darter_images::UnpackState;
 use serde::{Deserialize, Serialize};
+
+use crate::progress::NodeUnpack;
 
 /// The response to a request that starts a preheat, and to any request for `/preheats` that fails.
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -71,74 +69,4 @@ pub struct PreheatStatus {
     /// The latest message that is no error, such as advice.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub notice: Option<String>,
-}
-
-/// One node's progress in unpacking.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct NodeUnpack {
-    /// The node's name, or else its address.
-    pub node: String,
-    /// Its progress.
-    pub state: UnpackState,
-}
-
-impl NodeUnpack {
-    /// Returns whether the node has tried and failed.
-    #[must_use]
-    pub fn has_failed(&self) -> bool {
-        matches!(self.state, UnpackState::Failed(_))
-    }
-
-    /// Returns a line for each state, with the nodes that are in it.
-    pub fn summary<'a>(nodes: impl IntoIterator<Item = &'a Self>) -> Vec<String> {
-        let mut nodes_by_state = BTreeMap::<String, Vec<&str>>::new();
-        for Self { node, state } in nodes {
-            let state = match state {
-                UnpackState::Waiting => "waiting for a pull to finish, or for another image to be \
-                    unpacked"
-                    .to_owned(),
-                UnpackState::Working { done, layers } => {
-                    format!("{done} of {layers} layers unpacked")
-                }
-                UnpackState::Done => "unpacked".to_owned(),
-                UnpackState::OtherPlatform => {
-                    "only cached: the image is for another platform; see --platform".to_owned()
-                }
-                UnpackState::Skipped(reason) => format!("only cached: {reason}"),
-                UnpackState::Failed(reason) => reason.clone(),
-            };
-            nodes_by_state.entry(state).or_default().push(node);
-        }
-        nodes_by_state
-            .values_mut()
-            .for_each(|nodes| nodes.sort_unstable());
-        let line = |(state, nodes)| {
-            sanitized(&format!("{}: {state}", abbreviated_list(nodes))).into_owned()
-        };
-        nodes_by_state.into_iter().map(line).collect()
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn nodes_in_one_state_share_a_line() {
-        let reason_with_control_character = "off\x1b";
-        let skipped = UnpackState::Skipped(reason_with_control_character.to_owned());
-        let nodes = [
-            ("a", skipped.clone()),
-            ("b", UnpackState::Done),
-            ("c", skipped),
-        ];
-        let nodes = nodes.map(|(node, state)| NodeUnpack {
-            node: node.to_owned(),
-            state,
-        });
-        assert_eq!(
-            NodeUnpack::summary(&nodes),
-            ["a, c: only cached: off\u{fffd}", "b: unpacked"]
-        );
-    }
 }

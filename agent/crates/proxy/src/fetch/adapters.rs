@@ -25,7 +25,7 @@ pub(crate) struct Adapters {
 }
 
 impl Adapters {
-    pub(crate) fn new(
+    pub(super) fn new(
         services: Arc<Services>,
         registry_state: RegistryState,
         built_in_limits: &BuiltInLimits,
@@ -40,7 +40,7 @@ impl Adapters {
     }
 
     /// Returns the hub's adapter, if the request is for the hub.
-    pub(crate) fn for_hub<'a>(
+    pub(super) fn for_hub<'a>(
         &'a self,
         client_request: &'a ClientRequest,
     ) -> Option<HubRequest<'a>> {

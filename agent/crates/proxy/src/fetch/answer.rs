@@ -63,7 +63,7 @@ pub(crate) struct OutcomeResolver {
 }
 
 impl OutcomeResolver {
-    pub(crate) fn new(adapters: Adapters) -> Self {
+    pub(super) fn new(adapters: Adapters) -> Self {
         Self {
             adapters: Arc::new(adapters),
             member_queries: OnceLock::new(),
@@ -75,7 +75,7 @@ impl OutcomeResolver {
     /// Answers `direct_request`, which goes to the server that the client has asked for.
     /// `via_cache` is the same request, addressed to a pull-through cache. If that cache refuses or
     /// fails, the client gets the outcome of `direct_request`.
-    pub(crate) async fn answer(
+    pub(super) async fn answer(
         &self,
         direct_request: &Arc<ClientRequest>,
         via_cache: Option<Arc<ClientRequest>>,

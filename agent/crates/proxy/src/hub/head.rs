@@ -1,10 +1,12 @@
 //! Asks a model hub to describe a file with a HEAD. The client's request is forwarded if the hub
 //! does not describe the file, or does not let the client read it.
 
+use std::ops::ControlFlow;
+
 use bytes::Bytes;
 use darter_metrics::MissReason;
 use darter_tracker::Digest;
-use darter_upstream::{UpstreamError, UpstreamRequest, UpstreamRequestBody};
+use darter_upstream::{UpstreamError, UpstreamRequest, UpstreamRequestBody, follow_chain};
 use http::header::{CONTENT_TYPE, ETAG, IF_RANGE, LOCATION, RANGE};
 use http::{HeaderValue, Method, StatusCode, Uri};
 use http_body_util::{BodyExt as _, Full, Limited};
@@ -12,7 +14,6 @@ use serde_json::Value;
 use tokio::time::timeout;
 
 use super::metadata::{HubFile, parse_file};
-use super::redirect::REDIRECTS_MAX;
 use crate::authorize::{AccessResult, check_file};
 use crate::endpoint::unescape;
 use crate::forward::{UpstreamResponse, fix_head_failure_content_length};
@@ -36,8 +37,7 @@ impl HubRequest<'_> {
             uncompressed_file_request(upstream_request, upstream_request.url.clone());
         head_request.headers.remove(RANGE);
         head_request.headers.remove(IF_RANGE);
-        let mut commit: Option<HeaderValue> = None;
-        for _ in 0..=REDIRECTS_MAX {
+        let send = |(mut head_request, commit): (UpstreamRequest, Option<HeaderValue>)| async move {
             let forwarder = &self.services.forwarder;
             let follows_redirects = false;
             let mut upstream_response = forwarder
@@ -52,7 +52,7 @@ impl HubRequest<'_> {
             let is_same_repository = file_url::split_repository(head_request.url.path())
                 .is_none_or(|(repository, _)| repository == requested_repository);
             let earlier_commit = if is_same_repository { commit } else { None };
-            commit = response
+            let commit = response
                 .headers()
                 .get(file_url::COMMIT_HEADER)
                 .cloned()
@@ -88,14 +88,16 @@ impl HubRequest<'_> {
                 if let Some(hub_facts) = &self.hub_facts {
                     hub_facts.record_file(&file);
                 }
-                return Ok(Ok(file));
+                return Ok(ControlFlow::Break(Ok(file)));
             }
-            match location.filter(is_on_hub) {
-                Some(next) => head_request.url = next,
-                None => return Ok(Err(upstream_response)),
-            }
-        }
-        Err(UpstreamError::InvalidResponse("it redirected too often").into())
+            let Some(next) = location.filter(is_on_hub) else {
+                return Ok(ControlFlow::Break(Err(upstream_response)));
+            };
+            head_request.url = next;
+            Ok(ControlFlow::Continue((head_request, commit)))
+        };
+        let too_many = UpstreamError::InvalidResponse("it redirected too often");
+        follow_chain((head_request, None), send, too_many.into()).await
     }
 
     /// Returns whether the hub gives the client the first byte of `file`, as opposed to a refusal

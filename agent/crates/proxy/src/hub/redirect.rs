@@ -1,6 +1,8 @@
 //! Follows the model hub's redirects to other URLs of the same hub.
 
-use darter_upstream::UpstreamRequest;
+use std::ops::ControlFlow;
+
+use darter_upstream::{UpstreamError, UpstreamRequest, follow_chain};
 use http::{Method, Uri};
 
 use super::resource::HubResource;
@@ -8,10 +10,6 @@ use crate::adapter::Services;
 use crate::endpoint::Endpoint;
 use crate::forward::UpstreamResponse;
 use crate::outcome::Failure;
-
-/// Maximum number of redirects within the hub. A renamed repository needs one. The limit also
-/// applies to the HEAD with which `HubRequest::head_file` asks for a file's metadata.
-pub(super) const REDIRECTS_MAX: usize = 5;
 
 /// `upstream_response` is the hub's response to `request`, a GET for `resource`. If the repository
 /// was renamed, this follows the redirects to its new name. Returns the last response, which may be
@@ -21,7 +19,7 @@ pub(super) async fn follow(
     services: &Services,
     resource: &HubResource,
     request: &mut UpstreamRequest,
-    mut upstream_response: UpstreamResponse,
+    upstream_response: UpstreamResponse,
 ) -> Result<UpstreamResponse, Failure> {
     // Only the repository's name may change. Any other redirect is left to the client.
     let is_same_resource = |url: &Uri| {
@@ -33,25 +31,26 @@ pub(super) async fn follow(
             .clone_from(&resource.repository_url_path);
         target == *resource
     };
-    for _ in 0..REDIRECTS_MAX {
-        let is_on_hub = |url: &Uri| {
-            services
-                .upstream
-                .is_same_server(url, &upstream_response.url)
-        };
-        let Some(url) = upstream_response
+    let send = |(mut request, response): (UpstreamRequest, UpstreamResponse)| async move {
+        let is_on_hub = |url: &Uri| services.upstream.is_same_server(url, &response.url);
+        let Some(url) = response
             .location()
             .filter(is_on_hub)
             .filter(is_same_resource)
         else {
-            break;
+            return Ok(ControlFlow::Break((request, response)));
         };
         request.url = url;
         let follows_redirects = false;
-        upstream_response = services
+        let sent = services
             .forwarder
-            .send_without_body(&Method::GET, request, follows_redirects)
-            .await?;
-    }
-    Ok(upstream_response)
+            .send_without_body(&Method::GET, &request, follows_redirects);
+        let response = sent.await?;
+        Ok(ControlFlow::Continue((request, response)))
+    };
+    let too_many = Failure::from(UpstreamError::InvalidResponse("it redirected too often"));
+    let (last_request, response) =
+        follow_chain((request.clone(), upstream_response), send, too_many).await?;
+    *request = last_request;
+    Ok(response)
 }

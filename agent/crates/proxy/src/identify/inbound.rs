@@ -46,16 +46,14 @@ pub(crate) fn needs_heartbeats(version: Version, headers: &HeaderMap) -> bool {
         && Quirks::from_headers(headers).has(Quirk::NeedsHeartbeats)
 }
 
-/// The connection that a request has arrived on. The agent's own requests have no connection. For
-/// them, the fields that describe the listener and the socket have their defaults.
+/// The connection that a request has arrived on.
 #[derive(Clone, Default)]
 pub(crate) struct Inbound {
-    /// Who has sent the request. It is `None` for the agent's own requests.
+    /// Who has sent the request. It is `None` for the requests that a forecast imagines.
     pub(crate) caller: Option<Caller>,
     /// Whether the client is trusted, and so may reach hosts that the configuration does not name.
     /// A loopback client is trusted if the listener is on loopback too, or if
-    /// `is_pass_through_mode` is set. The requests that the agent builds for a preheat or a
-    /// forecast are trusted too.
+    /// `is_pass_through_mode` is set.
     pub(crate) may_reach_any_host: bool,
     /// Whether the client connected over loopback. A browser on this machine does that too,
     /// possibly for a hostile web page.
@@ -68,18 +66,6 @@ pub(crate) struct Inbound {
     pub(crate) is_tls: bool,
     /// The address that the client has connected to.
     pub(crate) agent_address: Option<SocketAddr>,
-    /// Whether the agent itself makes the request, for a preheat or for an entry of `hold`.
-    pub(crate) is_preheat: bool,
-    /// Whether the preheat's purpose is to fill the cache, and not to write a held folder. The
-    /// download then waits for a slow disk, and does not become stream-only.
-    pub(crate) preheat_waits_for_slow_disk: bool,
-    /// Whether the agent answers the upstream's challenge itself, instead of returning it to the
-    /// caller. Only the agent's own requests set this: those of a preheat and those with
-    /// `is_image_confirmation`.
-    pub(crate) agent_signs_in: bool,
-    /// Whether the agent is asking the registry about an image that containerd already has (see the
-    /// module `confirm`). `darter status` leaves such requests out.
-    pub(crate) is_image_confirmation: bool,
     /// The registry that this listener mirrors, if it is a port for that one registry. On any other
     /// port, the `ns` parameter or `registry_mirror.remote` names the registry.
     pub(crate) mirror_port_registry: Option<Server>,

@@ -156,20 +156,16 @@ pub(super) fn node_identity_for(
     NodeIdentity::for_repository(providers, name.qualified_repository())
 }
 
-/// Returns whether a request may use the node's client certificate and the node identity. Only a
-/// privileged client on the node may, or the agent itself. A request to an endpoint, such as `/hf`,
-/// never may, because pods share the endpoints. The same holds for any request to the port that
-/// serves only endpoints, and for one to a model hub or an S3 store, however it has reached the
-/// agent.
+/// Returns whether a client may use the node's client certificate and the node identity. Only a
+/// privileged client on the node may. A request to an endpoint, such as `/hf`, never may, because
+/// pods share the endpoints. The same holds for any request to the port that serves only endpoints.
 pub(super) fn may_act_as_node(inbound: &Inbound, client_request: &ClientRequest) -> bool {
-    // `may_reach_any_host` is never set for a client on another machine. It is set for the agent's
-    // own preheats, which have no connection whose address could be on loopback. A *confirmation*
-    // is the agent's own request for an image that containerd already has.
-    let is_on_node =
-        inbound.is_loopback_client || inbound.may_reach_any_host || inbound.is_image_confirmation;
-    let is_endpoint_hub_or_s3 =
-        client_request.is_at_endpoint || matches!(client_request.item, Item::Hub(_) | Item::S3);
-    is_on_node && !inbound.is_stranger() && !inbound.endpoints_only && !is_endpoint_hub_or_s3
+    // `may_reach_any_host` is never set for a client on another machine.
+    let is_on_node = inbound.is_loopback_client || inbound.may_reach_any_host;
+    is_on_node
+        && !inbound.is_stranger()
+        && !inbound.endpoints_only
+        && !client_request.is_at_endpoint
 }
 
 /// Keeps the agent's logins at pull-through caches and at the company's proxy from a stranger.

@@ -27,12 +27,11 @@ impl RequestIdentifier {
         url: Option<&Uri>,
         inbound: &Inbound,
     ) -> Result<Option<Server>, Refusal> {
-        // The agent's own downloads (preheats) and `darter get` treat a store's object as a plain
+        // Like the agent's own downloads, `darter get` treats a store's object as a plain
         // file, with a URL and a digest. Clients that do not speak S3 can then share the same file.
         // The exception is `darter get` at the port `endpoints.listen` (`endpoints_only`). That
         // port serves only endpoints and S3, and no plain files.
-        let is_plain_file_download =
-            inbound.is_preheat || request.hints.has_file_request_header && !inbound.endpoints_only;
+        let is_plain_file_download = request.hints.is_named_as_file && !inbound.endpoints_only;
         // S3 is open to the same clients as the endpoints.
         if !inbound.may_use_endpoints() || is_plain_file_download {
             return Ok(None);

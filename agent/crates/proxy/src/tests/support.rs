@@ -439,6 +439,8 @@ impl BlobProvider for TestBlobs {
         Claim::Granted
     }
 
+    async fn finish_claim(&self, _: &str) {}
+
     fn image_names(&self) -> &ImageNames {
         &self.names
     }

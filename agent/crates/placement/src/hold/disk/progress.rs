@@ -3,7 +3,7 @@
 //! `hold`, the configuration's list of the content that a node must always have.
 //!
 //! The entry NAME has the file `.darter/entries/NAME/progress`, below the setting `cache.folders`.
-//! The file's first line identifies the revision. Each further line is a `HeldFile` in JSON. The
+//! The file's first line identifies the revision. Each further line is a `PlacedFile` in JSON. The
 //! file is not synced, because a lost line only makes the next attempt request that line's file
 //! again.
 
@@ -12,7 +12,7 @@ use std::io::{self, Write as _};
 use std::path::PathBuf;
 
 use super::{FolderDisk, PUBLIC_DIRECTORY_MODE, ignore_not_found, make_directory};
-use crate::hold::record::HeldFile;
+use crate::sink::PlacedFile;
 
 impl FolderDisk {
     fn progress_file(&self, entry_name: &str) -> PathBuf {
@@ -25,7 +25,7 @@ impl FolderDisk {
         &self,
         entry_name: &str,
         revision_id: &str,
-    ) -> io::Result<Vec<HeldFile>> {
+    ) -> io::Result<Vec<PlacedFile>> {
         let text = fs::read_to_string(self.progress_file(entry_name)).unwrap_or_default();
         let mut lines = text.lines();
         if lines.next() == Some(revision_id) {
@@ -42,7 +42,7 @@ impl FolderDisk {
     pub(in crate::hold) fn record_progress(
         &self,
         entry_name: &str,
-        file: &HeldFile,
+        file: &PlacedFile,
     ) -> io::Result<()> {
         // The line break comes first, so that it ends a line which a crash has cut short.
         let line = format!("\n{}", serde_json::to_string(file)?);

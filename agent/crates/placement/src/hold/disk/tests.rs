@@ -38,7 +38,7 @@ impl Rig {
             }
             let path = path.to_string();
             let key = key.to_string();
-            held.push(HeldFile {
+            held.push(PlacedFile {
                 path,
                 key,
                 length,

@@ -1,12 +1,10 @@
-//! The errors of a preheat, which downloads content before any client asks for it. The downloads
-//! for the configuration's section `hold` have the same errors.
+//! The errors of the agent's own downloads.
 
 use std::time::Duration;
 
 use darter_common::readable::ByteSize;
 use darter_common::url::{redact, redact_urls_in};
-use darter_exchange::pull::PullError;
-use darter_hub::revision::{RateLimited, RevisionError, WrongFile};
+use darter_hub::revision::{RateLimited, RevisionError};
 use http::{StatusCode, Uri};
 
 /// Limit on the characters that are shown of an upstream's error text.
@@ -15,7 +13,7 @@ const SUMMARY_CHARS_MAX: usize = 200;
 /// The reason that a fetch failed. In every variant, `path` names the content, usually by its URL
 /// without secrets.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum FetchError {
+pub enum FetchError {
     /// The response has an error status.
     #[error("{path} returned {status}{}{error_text}", if error_text.is_empty() { "" } else { ": " })]
     Status {
@@ -40,7 +38,7 @@ pub(crate) enum FetchError {
     /// that redirect.
     #[error("{path} redirects to {}, where the agent cannot read it", redact(next))]
     UnusableRedirect { path: String, next: Uri },
-    /// There are more redirects in a row than `REDIRECTS_MAX` (in `preheat::client`) allows.
+    /// There are more redirects in a row than the agent follows.
     #[error("{path} redirects too often")]
     TooManyRedirects { path: String },
     /// The manifest cannot be parsed.
@@ -49,61 +47,36 @@ pub(crate) enum FetchError {
     /// The model hub's listing of a model's files cannot be used.
     #[error(transparent)]
     Revision(#[from] RevisionError),
-    /// A downloaded file differs from the hub's listing.
-    #[error(transparent)]
-    WrongFile(#[from] WrongFile),
-    /// The cache cannot store a small file or a listing.
-    #[error(transparent)]
-    Cache(#[from] PullError),
-    /// Other nodes are to be preheated, but the content was not downloaded as a task, so they
-    /// cannot pull it from this node.
-    #[error(
-        "{path} is too short for the swarm, or its source reports no length or does not allow \
-         sharing: only this node fetched it"
-    )]
-    NotShareable { path: String },
-    /// The proxy has forwarded the request to the upstream as a bypass, so nothing is cached.
-    #[error("{path} is not cached: {reason}")]
-    Bypassed { path: String, reason: String },
-    /// The cache has evicted some of the content to make room for the rest. Of `all` bytes,
-    /// `cached` are left.
-    #[error("only {} of {} stay in the cache: raise cache.max_size, or free disk space", ByteSize(*cached), ByteSize(*all))]
-    Evicted { cached: u64, all: u64 },
-    /// The content does not fit into the cache. `bytes` is its size as far as that is known yet,
-    /// and `room` is the number of bytes that the content may take in the cache.
-    #[error(
-        "its size is {}, but the cache has room for only {}: raise cache.max_size, or free disk \
-         space",
-        ByteSize(*bytes),
-        ByteSize(*room)
-    )]
-    TooLargeForCache { bytes: u64, room: u64 },
-    /// The content is cached here, but not on all target nodes.
-    #[error("it is in the cache of {done} of {wanted} nodes, {missing}")]
-    NotOnAllNodes {
-        /// The number of nodes that have the content, including this one.
-        done: usize,
-        /// The number of nodes that should have it.
-        wanted: usize,
-        /// A text that names the nodes without the content, with advice.
-        missing: String,
-    },
-    /// The image is cached here, but could not be pinned on the requested number of nodes.
-    #[error(transparent)]
-    Keep(#[from] crate::keep::KeepError),
-    /// The image is cached, but some nodes have failed to unpack it into containerd's snapshots.
-    /// The text names those nodes.
-    #[error("it is cached, but not unpacked on {0}")]
-    Unpack(String),
+    /// The source is a model.
+    #[error("this agent has no hub: endpoints.hf is null")]
+    NoHub,
     /// The image index has no image for the platform.
     #[error("{path} has no image for {platform}")]
     NoImageForPlatform { path: String, platform: String },
 }
 
 impl FetchError {
+    /// Returns whether the upstream has rejected the name of the content or the credentials. Many
+    /// upstreams do not say which of the two. A response that is not the requested file counts too,
+    /// because it may be a sign-in page.
+    #[must_use]
+    pub fn is_refusal(&self) -> bool {
+        match self {
+            Self::Status { status, .. } => matches!(status.as_u16(), 401 | 403 | 404 | 451),
+            error => matches!(error, Self::NotTheRequestedFile { .. }),
+        }
+    }
+
+    /// Returns whether the upstream has answered 401 or 403.
+    #[must_use]
+    pub fn is_access_denied(&self) -> bool {
+        matches!(self, Self::Status { status, .. } if matches!(status.as_u16(), 401 | 403))
+    }
+
     /// Returns whether the upstream is down or rate-limited, so that a later request may succeed.
     /// A response that has ended early counts as an outage.
-    pub(crate) fn is_outage_or_rate_limit(&self) -> bool {
+    #[must_use]
+    pub fn is_outage_or_rate_limit(&self) -> bool {
         match self {
             Self::Status { status, .. } => darter_hub::revision::is_outage_or_rate_limit(*status),
             error => matches!(error, Self::ResponseEndedEarly { .. }),

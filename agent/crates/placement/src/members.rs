@@ -1,4 +1,4 @@
-//! Sends a preheat's commands to members. If a member restarts meanwhile, the command is repeated
+//! Passes an order on to members. If a member restarts meanwhile, the command is repeated
 //! for its *successor*, which is the new agent at the same gossip address.
 //!
 //! `MemberQueries`, which collects the members' health reports, also tracks their restarts. The
@@ -20,7 +20,7 @@ const REPEATS_MAX: usize = 8;
 /// Commands `members` to fetch `tasks`, each given with its length in bytes. A member that restarts
 /// meanwhile is replaced in `members` by its successor. `on_done` is called for each member that
 /// has fetched all tasks.
-pub(super) async fn tell_to_fetch(
+pub(crate) async fn tell_to_fetch(
     commander: &Commander,
     member_queries: Option<&MemberQueries>,
     members: &mut [Member],
@@ -59,7 +59,7 @@ pub(super) async fn tell_to_fetch(
 /// Commands `copies` nodes to keep an image pinned. After a failure the command is repeated if a
 /// new member, such as a successor, has appeared meanwhile. It is not repeated if a later command
 /// to keep or release the image has superseded it.
-pub(super) async fn keep(
+pub(crate) async fn keep(
     keeper: &Keeper,
     member_queries: Option<&MemberQueries>,
     name: &ImageName,
@@ -95,7 +95,7 @@ pub(super) async fn keep(
 
 /// Commands `node` to unpack the image that `plan` describes. A `node` of `None` stands for this
 /// node.
-pub(super) async fn unpack(
+pub(crate) async fn unpack(
     images: &Images,
     member_queries: Option<&MemberQueries>,
     mut node: Option<Member>,

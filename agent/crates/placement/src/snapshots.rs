@@ -1,49 +1,48 @@
-//! Tells the nodes of a preheat to unpack the preheated image, once it is in their caches.
-//!
-//! To *unpack* is to extract the image's layers into containerd's snapshots, so that pods with that
-//! image start at once.
+//! Has the nodes of an order unpack its image into containerd's snapshots, once it is in their
+//! caches.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
-use darter_common::image::{MANIFEST_BYTES_MAX, Manifest};
+use darter_common::image::Manifest;
 use darter_common::lock::lock;
 use darter_common::registry::{Resource, sibling_url};
 use darter_exchange::gossip::Member;
 use darter_exchange::member_names::MemberNames;
 use darter_exchange::members::ask_concurrently;
 use darter_exchange::reports::MemberQueries;
-use darter_images::{ImageName, Images, PlanError, UnpackPlan, UnpackState};
+use darter_images::{Images, PlanError, UnpackPlan, UnpackState};
+use darter_proxy::fetch::{Fetch, FetchError, Source};
 use darter_tracker::{NodeId, TaskId};
 use futures_util::StreamExt as _;
-use http::Uri;
 use tokio::time::{Instant, timeout_at};
 
-use super::client::{PreheatClient, PreheatProgress};
-use super::error::FetchError;
-use super::members;
-use super::status::NodeUnpack;
+use crate::error::OrderError;
+use crate::members;
+use crate::progress::{NodeUnpack, Progress};
 
 /// For each platform of an image, the plan that lists the layers to unpack. The error says why the
 /// image has no such plan.
-pub(super) type ImagePlans = Result<Vec<UnpackPlan>, PlanError>;
+pub(crate) type ImagePlans = Result<Vec<UnpackPlan>, PlanError>;
 
-/// A lock for each node, which a preheat holds until that node has unpacked its image or the
-/// preheat's deadline has passed. Preheats therefore send a node their images one after another,
+/// A lock for each node, which an order holds until that node has unpacked its image or the
+/// order's deadline has passed. Orders therefore send a node their images one after another,
 /// and a slow node holds up no other node. `None` stands for this node.
-pub(super) type UnpackLocksByNode = Mutex<BTreeMap<Option<NodeId>, Arc<tokio::sync::Mutex<()>>>>;
+pub(crate) type LocksByNode = Mutex<BTreeMap<Option<NodeId>, Arc<tokio::sync::Mutex<()>>>>;
 
 /// Makes a plan for each of an image's `manifests` that can be unpacked. `fetched_tasks` are the
-/// tasks that the preheat has fetched with its own credentials, each with its length in bytes. A
+/// tasks that the order has fetched with its own credentials, each with its length in bytes. A
 /// manifest with a layer that is not among these tasks gets no plan. A `FetchError` means that an
 /// image's config blob could not be fetched.
-pub(super) async fn plan(
-    client: &PreheatClient,
-    name: &ImageName,
-    manifest_url: &Uri,
+pub(crate) async fn plan(
+    fetch: &Fetch,
     manifests: &[Manifest],
     fetched_tasks: &[(TaskId, u64)],
 ) -> Result<ImagePlans, FetchError> {
+    let source = fetch.source();
+    let (Source::Image(manifest_url, _), Some(name)) = (source, source.image_name()) else {
+        return Ok(Err(PlanError::NotAnImage));
+    };
     let task_for_digest = |digest| {
         let mut tasks = fetched_tasks.iter().map(|(task, _length)| *task);
         tasks.find(|task| {
@@ -62,8 +61,7 @@ pub(super) async fn plan(
         else {
             continue;
         };
-        let accept = "*/*".to_owned();
-        let config_bytes = client.fetch_body(&config_url, accept, MANIFEST_BYTES_MAX);
+        let config_bytes = fetch.read_config(&config_url);
         match UnpackPlan::new(
             name.clone(),
             manifest,
@@ -83,11 +81,11 @@ pub(super) async fn plan(
 
 /// Returns this node, as `None`, followed by `members`. Also lists all these nodes in `progress` as
 /// waiting.
-pub(super) async fn list_nodes_as_waiting(
+pub(crate) async fn list_nodes_as_waiting(
     names: Option<&MemberNames>,
     own_name: &str,
     members: Vec<Member>,
-    progress: &PreheatProgress,
+    progress: &Progress,
 ) -> Vec<Option<Member>> {
     if let Some(names) = names
         && !members.is_empty()
@@ -104,7 +102,8 @@ pub(super) async fn list_nodes_as_waiting(
         }),
         state: UnpackState::Waiting,
     };
-    *lock(&progress.unpack) = nodes.iter().map(waiting).collect();
+    let waiting = nodes.iter().map(waiting).collect();
+    progress.update(|report| report.unpack = waiting);
     nodes
 }
 
@@ -115,17 +114,17 @@ pub(super) async fn list_nodes_as_waiting(
 /// # Errors
 /// Fails if a node has tried to unpack the image and failed. A node that cannot unpack at all, or
 /// has not finished by `deadline`, is only marked as skipped in `progress`.
-pub(super) async fn run(
+pub(crate) async fn run(
     images: &Images,
     member_queries: Option<&MemberQueries>,
     nodes: Vec<Option<Member>>,
     plans: &ImagePlans,
-    locks_by_node: &UnpackLocksByNode,
+    locks_by_node: &LocksByNode,
     deadline: Instant,
-    progress: &PreheatProgress,
-) -> Result<(), FetchError> {
+    progress: &Progress,
+) -> Result<(), OrderError> {
     let unpack = |(index, node): (usize, Option<Member>)| async move {
-        let set_state = |state| lock(&progress.unpack)[index].state = state;
+        let set_state = |state| progress.update(|report| report.unpack[index].state = state);
         let plans = match plans {
             Ok(plans) => plans,
             Err(error) => return set_state(UnpackState::Skipped(error.to_string())),
@@ -145,14 +144,19 @@ pub(super) async fn run(
     };
     let unpacks = ask_concurrently(nodes.into_iter().enumerate().map(unpack));
     let _ = timeout_at(deadline, unpacks.collect::<()>()).await;
-    let mut nodes = lock(&progress.unpack);
-    for late in nodes.iter_mut().filter(|node| !node.state.has_ended()) {
-        late.state = UnpackState::Skipped("not finished in time".to_owned());
-    }
-    let failed = NodeUnpack::summary(nodes.iter().filter(|node| node.has_failed()));
+    let failed = progress.update(|report| {
+        for late in report
+            .unpack
+            .iter_mut()
+            .filter(|node| !node.state.has_ended())
+        {
+            late.state = UnpackState::Skipped("not finished in time".to_owned());
+        }
+        NodeUnpack::summary(report.unpack.iter().filter(|node| node.has_failed()))
+    });
     if failed.is_empty() {
         Ok(())
     } else {
-        Err(FetchError::Unpack(failed.join("; ")))
+        Err(OrderError::Unpack(failed.join("; ")))
     }
 }

@@ -1,18 +1,14 @@
-//! The body of a file that the agent downloads itself: for a preheat, which fetches content before
-//! any client asks for it, or for an entry of `hold`, the configured list of content that nodes
-//! must always have.
+//! The body of an item that the agent downloads itself.
 //!
 //! A gateway may answer expired credentials with its sign-in page and status 200. Such a page must
 //! not be taken for the file. If a model hub has listed the file's length, the page's wrong length
 //! reveals it. If no length is listed, a body that is HTML is refused, unless the file's name
 //! suggests that the file itself may be HTML.
 
-use std::sync::atomic::{AtomicU64, Ordering};
-
 use bytes::Bytes;
 use darter_common::headers::list_elements;
 use darter_common::url::redact;
-use darter_proxy::{Reply, ResponseBody, ServedFrom};
+use darter_hub::revision::RevisionFile;
 use darter_upstream::FileVersion;
 use futures_util::TryStreamExt as _;
 use http::header::CONTENT_TYPE;
@@ -21,18 +17,20 @@ use http_body_util::{BodyDataStream, BodyExt as _};
 use hyper::body::Body as _;
 
 use super::error::FetchError;
+use crate::body::ResponseBody;
+use crate::outcome::{Reply, ServedFrom};
 
 /// The extensions of files that may be HTML.
 const HTML_EXTENSIONS: [&str; 3] = ["htm", "html", "xhtml"];
 
 /// A successful response for a file, whose bytes have not been read.
-pub(crate) struct FileBody {
-    /// The file's length, if the response has status 200 and a known length.
-    pub(crate) length: Option<u64>,
+pub struct ItemBody {
+    /// The file's length, if the response states it.
+    pub length: Option<u64>,
     /// Whether the swarm serves the body, and otherwise why it does not.
-    pub(crate) served_from: ServedFrom,
+    pub served_from: ServedFrom,
     /// Whether the response has an entity tag or a date that identifies the file's version.
-    pub(crate) has_validator: bool,
+    pub has_validator: bool,
     url: Uri,
     chunks: BodyDataStream<ResponseBody>,
     /// Whether the headers suggest a sign-in page, and the body's first byte other than white space
@@ -40,29 +38,26 @@ pub(crate) struct FileBody {
     may_be_sign_in_page: bool,
 }
 
-impl FileBody {
-    /// `is_length_listed` says that a model hub's listing or an image's manifest states the file's
-    /// length. The body is then not examined for a sign-in page.
-    pub(super) fn new(url: &Uri, reply: Reply, is_length_listed: bool) -> Self {
+impl ItemBody {
+    pub(super) fn new(item: &RevisionFile, reply: Reply) -> Self {
         let response = reply.response;
-        let is_whole = response.status() == StatusCode::OK;
         Self {
-            length: response.size_hint().exact().filter(|_| is_whole),
+            length: response.size_hint().exact(),
             served_from: reply.served_from,
             has_validator: FileVersion::from_response(response.headers()).is_some(),
-            url: url.clone(),
-            may_be_sign_in_page: !is_length_listed
+            url: item.url.clone(),
+            may_be_sign_in_page: item.size.is_none()
                 && is_html_page(&response)
-                && !name_allows_html(url),
+                && !name_allows_html(&item.url),
             chunks: response.into_body().into_data_stream(),
         }
     }
 
-    /// Returns the next chunk, and adds its length to `received_bytes`.
-    pub(crate) async fn next_chunk(
-        &mut self,
-        received_bytes: &AtomicU64,
-    ) -> Result<Option<Bytes>, FetchError> {
+    /// Returns the next chunk, or `None` at the end.
+    ///
+    /// # Errors
+    /// If the response ends early, or is a sign-in page.
+    pub async fn next_chunk(&mut self) -> Result<Option<Bytes>, FetchError> {
         let redacted_url = || redact(&self.url);
         let chunk = self.chunks.try_next().await;
         let Some(chunk) = chunk.map_err(|_| FetchError::ResponseEndedEarly {
@@ -84,7 +79,6 @@ impl FileBody {
                 status: StatusCode::OK,
             });
         }
-        received_bytes.fetch_add(chunk.len() as u64, Ordering::Relaxed);
         Ok(Some(chunk))
     }
 }

@@ -1,0 +1,116 @@
+//! The one rule for when a failed order is tried again.
+//!
+//! After a rate limit, it is tried again when the limit ends. After any other failure, an order
+//! that ends gives up, because somebody waits for its result. A held order backs off instead.
+
+use std::time::Duration;
+
+use darter_hub::revision::RateLimited as _;
+
+use crate::error::OrderError;
+use crate::order::Lifetime;
+
+/// The delay after the first failure. It doubles with each further one.
+const BACKOFF_MIN: Duration = Duration::from_secs(2);
+const BACKOFF_MAX: Duration = Duration::from_secs(300);
+
+/// The shortest delay after a refusal, because repeated wrong passwords can lock an account.
+pub(crate) const REFUSAL_DELAY_MIN: Duration = Duration::from_secs(30);
+
+/// The nodes of a cluster share a rate limit, so they spread their requests over this time after
+/// the limit has ended.
+const RATE_LIMIT_JITTER: Duration = Duration::from_secs(10);
+
+/// How often one step of an order that ends waits for a rate limit. Other clients with the same
+/// token can use up the next window too.
+const RATE_LIMIT_WAITS_MAX: u32 = 3;
+
+/// The failures since the last success.
+pub(crate) struct Retries {
+    lifetime: Lifetime,
+    count: u32,
+    backoff: Duration,
+}
+
+impl Retries {
+    pub(crate) fn new(lifetime: Lifetime) -> Self {
+        Self {
+            lifetime,
+            count: 0,
+            backoff: BACKOFF_MIN,
+        }
+    }
+
+    /// Returns the delay before the next try, or `None` if `error` is final.
+    pub(crate) fn delay_after(&mut self, error: &OrderError) -> Option<Duration> {
+        self.count = self.count.saturating_add(1);
+        let is_held = self.lifetime == Lifetime::Held;
+        if let Some(pause) = error.pause() {
+            let jitter = RATE_LIMIT_JITTER.min(pause).mul_f64(rand::random());
+            return (is_held || self.count <= RATE_LIMIT_WAITS_MAX).then_some(pause + jitter);
+        }
+        let delay = if error.is_refusal() {
+            self.backoff.max(REFUSAL_DELAY_MIN)
+        } else {
+            self.backoff
+        };
+        self.backoff = BACKOFF_MAX.min(delay * 2);
+        is_held.then(|| with_jitter(delay))
+    }
+}
+
+/// Shortens a delay a little, because the nodes of a cluster start together.
+pub(crate) fn with_jitter(delay: Duration) -> Duration {
+    delay.mul_f64(rand::random_range(0.9..=1.0))
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use darter_proxy::fetch::FetchError;
+    use http::StatusCode;
+
+    use super::*;
+
+    fn failure(status: StatusCode, time_until_reset: Option<Duration>) -> OrderError {
+        OrderError::Fetch(FetchError::Status {
+            path: String::new(),
+            status,
+            error_text: String::new(),
+            time_until_reset,
+        })
+    }
+
+    #[test]
+    fn a_held_order_backs_off_and_waits_longer_after_a_refusal() {
+        let mut retries = Retries::new(Lifetime::Held);
+        let down = StatusCode::BAD_GATEWAY;
+        for (status, seconds) in [
+            (down, 2),
+            (down, 4),
+            (StatusCode::FORBIDDEN, 30),
+            (down, 60),
+            (down, 120),
+            (down, 240),
+            (down, 300),
+        ] {
+            let delay = retries.delay_after(&failure(status, None)).unwrap();
+            let longest = Duration::from_secs(seconds);
+            assert!((longest * 9 / 10..=longest).contains(&delay), "{delay:?}");
+        }
+    }
+
+    #[test]
+    fn an_order_that_ends_waits_only_for_rate_limits() {
+        let down = failure(StatusCode::BAD_GATEWAY, None);
+        assert_eq!(Retries::new(Lifetime::Once).delay_after(&down), None);
+
+        let until_reset = Duration::from_secs(60);
+        let limited = failure(StatusCode::TOO_MANY_REQUESTS, Some(until_reset));
+        let mut retries = Retries::new(Lifetime::Once);
+        for _ in 0..RATE_LIMIT_WAITS_MAX {
+            assert!(retries.delay_after(&limited).unwrap() > until_reset);
+        }
+        assert_eq!(retries.delay_after(&limited), None);
+    }
+}
