@@ -63,6 +63,8 @@ const OWN: &[&str] = &[
     "dashboard.enabled=true",
     "enabled=true",
     "extraSecrets={admin.token}",
+    "hold.spare.source=hf://org/model",
+    "hold.spare.nodes=2",
     "hold.app.nodes=zone!=b\\,gpu in (a100\\,h100)",
     "hold.app.secret=pull",
     "hold.app.source=registry.example.org/app:1",

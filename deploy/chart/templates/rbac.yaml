@@ -77,7 +77,9 @@ roleRef:
   kind: Role
   name: darter-agent
 subjects:
-  - {kind: ServiceAccount, name: darter, namespace: {{ .Release.Namespace }}}
+  {{- range $accounts }}
+  - {kind: ServiceAccount, name: {{ . }}, namespace: {{ $.Release.Namespace }}}
+  {{- end }}
 {{- if include "darter.readsNode" . }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1

@@ -16,7 +16,8 @@ use darter_common::url::has_clear_host;
 use http::Uri;
 
 use super::read::{TreeReader, join_key_path};
-use super::{KEPT_COPIES_MAX, quantity, scalar};
+use super::repositories::KEPT_COPIES_MAX;
+use super::{quantity, scalar};
 
 /// The maximum number of entries, chosen so that a node can report the state of every entry in one
 /// message to another member.
@@ -36,6 +37,10 @@ const SOURCE_OR_NODES_BYTES_MAX: usize = 8192;
 const REFRESH_DEFAULT: Duration = Duration::from_secs(600);
 /// The shortest `refresh` that an entry may set.
 const REFRESH_MIN: Duration = Duration::from_secs(10);
+
+/// The default `keep_old` of an entry for a number of nodes. Its folders move between nodes, so no
+/// program relies on one.
+const KEEP_OLD_FOR_NUMBER: Duration = Duration::from_secs(120);
 
 /// The keys of an entry.
 const KEYS: [&str; 10] = [
@@ -226,7 +231,7 @@ pub(super) fn read(reader: &mut TreeReader<'_>, warnings: &mut Vec<String>) -> V
             reader.report_problem_at(&raw_entry.location, path.as_str(), message);
             FilePatterns::default()
         });
-        let entry = HoldEntry {
+        let mut entry = HoldEntry {
             patterns,
             name: raw_entry.key.clone(),
             // Without a source, a problem has been reported, and no configuration is built.
@@ -247,6 +252,9 @@ pub(super) fn read(reader: &mut TreeReader<'_>, warnings: &mut Vec<String>) -> V
                 .unwrap_or(REFRESH_DEFAULT),
             keep_old: reader.field(map, &path, "keep_old", quantity::duration),
         };
+        if entry.nodes().is_ok_and(|nodes| nodes.count.is_some()) {
+            entry.keep_old.get_or_insert(KEEP_OLD_FOR_NUMBER);
+        }
         if let Err(problem) = entry.parsed_source().and(entry.nodes()) {
             warnings.push(format!("{path} cannot work: {problem}"));
         }

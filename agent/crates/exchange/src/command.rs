@@ -4,8 +4,7 @@
 //! A command names only a task. A member therefore fetches the task from its peers, never from an
 //! address in a message.
 //!
-//! In the `agent` crate, `preheat` chooses the tasks to distribute, and `admin` authorizes the
-//! operator.
+//! The crate `placement` chooses the tasks to distribute, and `admin` authorizes the operator.
 
 mod questions;
 

@@ -27,7 +27,7 @@ use self::formats::SkippedByPatterns;
 pub use self::listing::{
     ApiResponse, HubApi, HubRepository, RESPONSE_BYTES_MAX, is_outage_or_rate_limit, next_page,
 };
-pub use self::rate_limit::{RateLimitWaits, RateLimited};
+pub use self::rate_limit::{RATE_LIMIT_WAITS_MAX, RateLimitWaits, RateLimited};
 use darter_common::file_name;
 
 /// The most files that a listing may have, before patterns select from it.

@@ -8,22 +8,26 @@ use darter_tracker::Role;
 /// The number of nodes that may decline an order or not reply, before the search for others ends.
 pub(crate) const STAND_INS_MAX: usize = 16;
 
-/// Returns the members, best first. All seeds come before all other members. Within each of these
-/// two groups, the first member of every zone comes first, then the second of every zone, and so
-/// on. A zone's seeds count as its first members. For example, if there is only one seed, the order
-/// is that seed, the first members of the other zones, and then the second member of each zone.
-///
-/// The order within a zone comes from a rendezvous hash of `key` and the member's address.
-/// The hash does not use the member's ID, which changes with each restart.
-pub(crate) fn rank(key: &str, members: impl IntoIterator<Item = Member>) -> Vec<Member> {
+/// Returns the members, best first: the seeds, and then the others. Each group is in the order of a
+/// rendezvous hash of `key` and the member's address. The member's ID changes with each restart.
+pub(crate) fn rank_in_any_zone(
+    key: &str,
+    members: impl IntoIterator<Item = Member>,
+) -> Vec<Member> {
     let mut members: Vec<Member> = members.into_iter().collect();
     let rendezvous_hash = |member: &Member| {
         *blake3::hash(format!("{key} {}", member.peer_address).as_bytes()).as_bytes()
     };
     members.sort_by_cached_key(|member| (member.role != Role::Seed, rendezvous_hash(member)));
+    members
+}
+
+/// Like [`rank_in_any_zone`], but within each group the first member of every zone comes first,
+/// then the second of every zone, and so on. A zone's seeds count as its first members.
+pub(crate) fn rank(key: &str, members: impl IntoIterator<Item = Member>) -> Vec<Member> {
     let mut member_count_by_zone = BTreeMap::new();
     let mut ranked = Vec::new();
-    for member in members {
+    for member in rank_in_any_zone(key, members) {
         let zone_member_count = member_count_by_zone.entry(member.zone).or_insert(0_usize);
         ranked.push((*zone_member_count, member));
         *zone_member_count += 1;

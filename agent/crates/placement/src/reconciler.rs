@@ -216,6 +216,7 @@ impl Attempt<'_> {
         let listing = retry_step(self.order.lifetime, self.progress, list).await?;
         self.progress.add_total(listing.known_bytes());
         if let Some(advice) = &listing.advice {
+            tracing::warn!(source = %self.order.source, "{advice}");
             self.progress
                 .update(|report| report.notice = Some(advice.clone()));
         }

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use darter_hub::revision::RateLimited as _;
+use darter_hub::revision::{RATE_LIMIT_WAITS_MAX, RateLimited as _};
 
 use crate::error::OrderError;
 use crate::order::Lifetime;
@@ -20,10 +20,6 @@ pub(crate) const REFUSAL_DELAY_MIN: Duration = Duration::from_secs(30);
 /// The nodes of a cluster share a rate limit, so they spread their requests over this time after
 /// the limit has ended.
 const RATE_LIMIT_JITTER: Duration = Duration::from_secs(10);
-
-/// How often one step of an order that ends waits for a rate limit. Other clients with the same
-/// token can use up the next window too.
-const RATE_LIMIT_WAITS_MAX: u32 = 3;
 
 /// The failures since the last success.
 pub(crate) struct Retries {

@@ -425,8 +425,6 @@ pub(crate) fn response(
     {
         headers.insert(LOCATION, location);
     }
-    // The *file request header* is `darter-file`, which `darter get` and the preheat of a file
-    // send.
     if client_request.hints.is_named_as_file
         && let ServedFrom::Swarm(Some(task)) = served_from
         && let Some(admin_address) = admin_address

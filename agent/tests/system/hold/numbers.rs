@@ -63,6 +63,31 @@ async fn a_copy_outlives_a_pool_at_zero() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_holder_that_new_conditions_exclude_passes_its_copy_on_first() {
+    let (mut stage, hub) = start(2).await;
+    let mut entry = model(&stage);
+    entry["nodes"] = json!("1,gpu=a100");
+    reconfigure(stage.agent(1), label);
+    stage
+        .restart_all(|config| config["hold"] = json!({"model": entry}))
+        .await;
+    assert_eq!(held_by(&stage, "model", 1).await, [1]);
+    ready_on(&stage, "model", 1).await;
+
+    hub.set_down(true);
+    for at in [1, 0] {
+        let exclude_gpus =
+            |config: &mut Value| config["hold"]["model"]["nodes"] = json!("1,gpu!=a100");
+        stage.restart(at, &[], exclude_gpus).await;
+    }
+    wait::within(READY_MAX, "the copy has moved", async || {
+        (holders(&stage, "model") == [0]).then_some(())
+    })
+    .await;
+    assert!(read(&folder(&stage, 0, "model")) == hub.files);
+}
+
+#[tokio::test(start_paused = true)]
 async fn nodes_without_room_leave_the_entry_to_the_next() {
     let (mut stage, _hub) = start(4).await;
     let mut entry = image(&stage, "login");

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 /// The most times that one request waits. One wait may not be enough, because other clients with
 /// the same token can use up the next window too.
-const WAITS_MAX: u32 = 3;
+pub const RATE_LIMIT_WAITS_MAX: u32 = 3;
 
 /// The time that is added to each wait. The hub rounds the end of its limit to seconds, so a
 /// request at exactly that time may be too early.
@@ -30,13 +30,13 @@ pub struct RateLimitWaits(u32);
 
 impl RateLimitWaits {
     /// Returns the pause before the request is repeated, or `None` if `result` is final. Only a 429
-    /// that states when its limit ends is retried, at most `WAITS_MAX` times.
+    /// that states when its limit ends is retried, at most `RATE_LIMIT_WAITS_MAX` times.
     pub fn next_retry_pause<T>(
         &mut self,
         result: &Result<T, impl RateLimited>,
     ) -> Option<Duration> {
         let pause = result.as_ref().err()?.pause()?;
         self.0 += 1;
-        (self.0 <= WAITS_MAX).then_some(pause)
+        (self.0 <= RATE_LIMIT_WAITS_MAX).then_some(pause)
     }
 }

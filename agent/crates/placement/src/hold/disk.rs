@@ -34,7 +34,7 @@
 //! revision was replaced, in which case no pod can still have that revision mounted.
 
 mod progress;
-mod retention;
+pub(super) mod retention;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File, Permissions};
@@ -49,7 +49,6 @@ use darter_store::DiskSpace;
 use rustix::fs::{FallocateFlags, XattrFlags};
 use rustix::io::Errno;
 
-pub(crate) use self::retention::FolderSpace;
 use super::mounts::MountTableSource;
 use super::record::{HoldRecord, RECORD_FILE};
 use crate::error::DiskError;

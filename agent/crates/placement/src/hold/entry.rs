@@ -361,7 +361,11 @@ impl HeldEntry {
                 // Checking the current version downloads nothing, and so need not wait.
                 let ticket = (!is_current).then_some(ticket);
                 let placed = self.place(&attempt, ticket, record).await;
-                self.note_advice(progress, placed.is_ok());
+                // A failed attempt may not have got as far as the listing.
+                let advice = progress.report().notice;
+                if advice.is_some() || placed.is_ok() {
+                    self.state.weight_format_advice = advice;
+                }
                 placed?;
             }
         }
@@ -403,18 +407,6 @@ impl HeldEntry {
         record.documents = placed.documents;
         self.has_checked_listing = !placed.lacks_documents;
         Ok(())
-    }
-
-    /// Keeps the advice on a model's formats. A failed attempt may not have got to the listing.
-    fn note_advice(&mut self, progress: &Progress, has_succeeded: bool) {
-        let advice = progress.report().notice;
-        if advice == self.state.weight_format_advice || advice.is_none() && !has_succeeded {
-            return;
-        }
-        if let Some(advice) = &advice {
-            tracing::warn!(entry = self.entry.name, "{advice}");
-        }
-        self.state.weight_format_advice = advice;
     }
 
     /// Marks the entry on the disk as one that this node holds, and saves its settings for how long

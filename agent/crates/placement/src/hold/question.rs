@@ -70,6 +70,6 @@ pub enum HoldState {
     /// The entry is not ready for this reason, such as a failed download or a rate limit. The
     /// member may still have an earlier revision.
     Failed(String),
-    /// The member lacks the entry for a reason of its own, such as a lack of room.
+    /// Like `Failed`, for a reason on the member itself, such as a lack of room.
     Declined(String),
 }

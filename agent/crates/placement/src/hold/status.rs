@@ -22,7 +22,7 @@ use darter_swarm::hash::add_field;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
-use super::disk::FolderSpace;
+use super::disk::retention::FolderSpace;
 use super::labels::NodeLabels;
 use super::question::{HoldQuery, HoldReport, HoldState, ReportHold};
 use crate::progress::{Progress, ProgressReport};
@@ -161,9 +161,14 @@ impl EntryState {
         if awaits_attempt || is_downloading {
             return working;
         }
+        let failed = if self.has_declined {
+            HoldState::Declined
+        } else {
+            HoldState::Failed
+        };
         match problem {
             Some(problem) if self.is_ready && self.may_be_outdated => {
-                HoldState::Failed(format!("it keeps its last revision: {problem}"))
+                failed(format!("it keeps its last revision: {problem}"))
             }
             _ if self.is_ready => {
                 // The commit is abbreviated as in git.
@@ -178,10 +183,7 @@ impl EntryState {
                 let problem = problem.or_else(|| self.weight_format_advice.as_ref().map(truncated));
                 HoldState::Ready { commit, problem }
             }
-            Some(problem) if received_bytes == 0 && self.has_declined => {
-                HoldState::Declined(problem)
-            }
-            Some(problem) if received_bytes == 0 => HoldState::Failed(problem),
+            Some(problem) if received_bytes == 0 => failed(problem),
             _ => working,
         }
     }

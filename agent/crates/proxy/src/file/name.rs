@@ -56,8 +56,7 @@ pub(crate) fn for_version(
     };
     let strips_signature = true;
     let mut url = strip_parameters(&request.url.to_string(), &hints.filter, strips_signature);
-    // The *file request header* is the one in which `darter get` and preheats send their hints.
-    // Without it, a digest can only come from a link in a package index.
+    // Unless the caller has named a file, a digest can only come from a link in a package index.
     let is_package_with_digest = digest.is_some() && !hints.is_named_as_file;
     // pip 26.3.1 escapes `+` and `!` in the links of an index, and uv does not. Both must get the
     // same task.

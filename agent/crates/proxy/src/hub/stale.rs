@@ -37,7 +37,7 @@ use crate::endpoint::Endpoint;
 use crate::open::SWARM_FILE_BYTES_MIN;
 
 /// The most pages of a listing that are searched. A longer listing is not used. A preheat that
-/// saves a model's listing stops at the same number (in the agent's `preheat::model`).
+/// saves a model's listing stops at the same number (in `fetch::model`).
 const PAGES_MAX: usize = 100;
 
 /// A stale response that the client is allowed to have.

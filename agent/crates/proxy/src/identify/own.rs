@@ -29,7 +29,7 @@ pub(crate) struct OwnRequest {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ChosenBy {
     Operator,
-    /// The server gets neither the node's client certificate nor the node identity.
+    /// The request gets none of the node's credentials.
     Redirect,
 }
 
@@ -91,6 +91,10 @@ impl RequestIdentifier {
             direct
                 .upstream_request
                 .delegate_authorization(Owner::Client);
+        }
+        if own.chosen_by == ChosenBy::Redirect {
+            direct.upstream_request.auth.may_use_credentials_file = false;
+            via = None;
         }
         for request in iter::once(&mut direct).chain(&mut via) {
             request.waits_for_slow_disk = own.waits_for_slow_disk;

@@ -66,7 +66,7 @@ pub(super) async fn check_platform_access(request: &RegistryRequest<'_>, index: 
     let repository = &request.repository;
     let authorizer = &request.services.authorizer;
     // `needs_revalidation` is true for a request with `no-cache`. Excluding those leaves out the
-    // agent's own requests for images that containerd already has (`crate::confirm`). For such an
+    // agent's own requests for images that containerd already has (`fetch::confirm`). For such an
     // image, the agent asks for each platform's manifest anyway, at a limited rate.
     let should_check = index.media_type.is_index()
         && client_request.method == Method::HEAD

@@ -2,6 +2,7 @@
 
 #![allow(clippy::unwrap_used)]
 
+use super::retention::FolderSpace;
 use super::*;
 
 struct Rig {
