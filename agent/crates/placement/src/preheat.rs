@@ -268,7 +268,7 @@ impl Preheats {
         // One GET of a tag gives one image, but a branch may move between a model's files.
         let resolve = || async { Ok(fetch.current_version(None).await?) };
         let version = match order.source {
-            Source::Model(..) => retry_step(order.lifetime, progress, resolve).await?,
+            Source::Model(..) => retry_step(order, progress, resolve).await?,
             Source::Image(..) | Source::File(..) => None,
         };
         let attempt = Attempt {

@@ -26,7 +26,7 @@ use crate::keep::Keeper;
 use crate::order::{Destination, Lifetime, Nodes, Order};
 use crate::progress::Progress;
 use crate::queue::Ticket;
-use crate::retry::Retries;
+use crate::retry::{Patience, Retries};
 use crate::sink::{Placed, Sink};
 use crate::{members, snapshots};
 
@@ -213,7 +213,7 @@ impl Reconciler {
 impl Attempt<'_> {
     async fn list(&self) -> Result<Listing, OrderError> {
         let list = || async { Ok(self.fetch.list(self.version).await?) };
-        let listing = retry_step(self.order.lifetime, self.progress, list).await?;
+        let listing = retry_step(self.order, self.progress, list).await?;
         self.progress.add_total(listing.known_bytes());
         if let Some(advice) = &listing.advice {
             tracing::warn!(source = %self.order.source, "{advice}");
@@ -242,7 +242,7 @@ impl Attempt<'_> {
             // An earlier order may have entered the queue since the last item.
             wait_for_turn().await;
             let step = || sink.store(listing, &listing.items[index]);
-            retry_step(self.order.lifetime, self.progress, step).await
+            retry_step(self.order, self.progress, step).await
         };
         let stores = stream::iter(0..listing.items.len()).map(store);
         let mut files: Vec<_> = stores
@@ -260,18 +260,18 @@ impl Attempt<'_> {
 /// Repeats one step of an order that ends. A held order repeats its whole attempt instead, which
 /// reports the failure meanwhile, and resumes where it has stopped.
 pub(crate) async fn retry_step<T, F: Future<Output = Result<T, OrderError>>>(
-    lifetime: Lifetime,
+    order: &Order,
     progress: &Progress,
     step: impl Fn() -> F,
 ) -> Result<T, OrderError> {
-    let mut retries = Retries::new(lifetime);
+    let mut retries = Retries::new(Patience::of(order));
     loop {
         let error = match step().await {
-            Err(error) if lifetime != Lifetime::Held => error,
+            Err(error) if order.lifetime != Lifetime::Held => error,
             result => return result,
         };
         let delay = retries.delay_after(&error).ok_or(error)?;
-        let notice = "the download has had to wait for its source's rate limit";
+        let notice = "the download has had to wait for the hub's rate limit";
         progress.update(|report| report.notice = Some(notice.to_owned()));
         sleep(delay).await;
     }

@@ -1,14 +1,16 @@
 //! The one rule for when a failed order is tried again.
 //!
-//! After a rate limit, it is tried again when the limit ends. After any other failure, an order
-//! that ends gives up, because somebody waits for its result. A held order backs off instead.
+//! A held order is tried again when a rate limit ends, and otherwise backs off. An order that ends
+//! gives up, because somebody waits for its result. It waits only for the hub's rate limit, which
+//! ends within minutes, and which a model with many files cannot avoid.
 
 use std::time::Duration;
 
 use darter_hub::revision::{RATE_LIMIT_WAITS_MAX, RateLimited as _};
+use darter_proxy::fetch::Source;
 
 use crate::error::OrderError;
-use crate::order::Lifetime;
+use crate::order::{Lifetime, Order};
 
 /// The delay after the first failure. It doubles with each further one.
 const BACKOFF_MIN: Duration = Duration::from_secs(2);
@@ -21,17 +23,35 @@ pub(crate) const REFUSAL_DELAY_MIN: Duration = Duration::from_secs(30);
 /// the limit has ended.
 const RATE_LIMIT_JITTER: Duration = Duration::from_secs(10);
 
+/// The failures after which an order is tried again.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Patience {
+    None,
+    RateLimits,
+    All,
+}
+
+impl Patience {
+    pub(crate) fn of(order: &Order) -> Self {
+        match (order.lifetime, &order.source) {
+            (Lifetime::Held, _) => Self::All,
+            (_, Source::Model(..)) => Self::RateLimits,
+            _ => Self::None,
+        }
+    }
+}
+
 /// The failures since the last success.
 pub(crate) struct Retries {
-    lifetime: Lifetime,
+    patience: Patience,
     count: u32,
     backoff: Duration,
 }
 
 impl Retries {
-    pub(crate) fn new(lifetime: Lifetime) -> Self {
+    pub(crate) fn new(patience: Patience) -> Self {
         Self {
-            lifetime,
+            patience,
             count: 0,
             backoff: BACKOFF_MIN,
         }
@@ -40,10 +60,17 @@ impl Retries {
     /// Returns the delay before the next try, or `None` if `error` is final.
     pub(crate) fn delay_after(&mut self, error: &OrderError) -> Option<Duration> {
         self.count = self.count.saturating_add(1);
-        let is_held = self.lifetime == Lifetime::Held;
+        let may_retry = match self.patience {
+            Patience::None => false,
+            Patience::RateLimits => error.pause().is_some() && self.count <= RATE_LIMIT_WAITS_MAX,
+            Patience::All => true,
+        };
+        if !may_retry {
+            return None;
+        }
         if let Some(pause) = error.pause() {
             let jitter = RATE_LIMIT_JITTER.min(pause).mul_f64(rand::random());
-            return (is_held || self.count <= RATE_LIMIT_WAITS_MAX).then_some(pause + jitter);
+            return Some(pause + jitter);
         }
         let delay = if error.is_refusal() {
             self.backoff.max(REFUSAL_DELAY_MIN)
@@ -51,7 +78,7 @@ impl Retries {
             self.backoff
         };
         self.backoff = BACKOFF_MAX.min(delay * 2);
-        is_held.then(|| with_jitter(delay))
+        Some(with_jitter(delay))
     }
 }
 
@@ -79,7 +106,7 @@ mod tests {
 
     #[test]
     fn a_held_order_backs_off_and_waits_longer_after_a_refusal() {
-        let mut retries = Retries::new(Lifetime::Held);
+        let mut retries = Retries::new(Patience::All);
         let down = StatusCode::BAD_GATEWAY;
         for (status, seconds) in [
             (down, 2),
@@ -97,13 +124,14 @@ mod tests {
     }
 
     #[test]
-    fn an_order_that_ends_waits_only_for_rate_limits() {
+    fn an_order_that_ends_waits_at_most_for_a_few_rate_limits() {
         let down = failure(StatusCode::BAD_GATEWAY, None);
-        assert_eq!(Retries::new(Lifetime::Once).delay_after(&down), None);
+        assert_eq!(Retries::new(Patience::RateLimits).delay_after(&down), None);
 
         let until_reset = Duration::from_secs(60);
         let limited = failure(StatusCode::TOO_MANY_REQUESTS, Some(until_reset));
-        let mut retries = Retries::new(Lifetime::Once);
+        assert_eq!(Retries::new(Patience::None).delay_after(&limited), None);
+        let mut retries = Retries::new(Patience::RateLimits);
         for _ in 0..RATE_LIMIT_WAITS_MAX {
             assert!(retries.delay_after(&limited).unwrap() > until_reset);
         }

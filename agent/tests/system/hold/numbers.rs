@@ -16,7 +16,7 @@ async fn held_by(stage: &Stage, name: &str, count: usize) -> Vec<usize> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_holder_that_leaves_is_replaced_from_its_peers_until_it_returns() {
+async fn a_holder_that_leaves_is_replaced_from_its_peers() {
     let (mut stage, hub) = start(4).await;
     let mut entry = model(&stage);
     entry["nodes"] = json!(2);
@@ -33,7 +33,28 @@ async fn a_holder_that_leaves_is_replaced_from_its_peers_until_it_returns() {
     }
 
     stage.launch(first_holders[0]).await;
-    assert_eq!(held_by(&stage, "model", 2).await, first_holders);
+    held_by(&stage, "model", 2).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn nodes_that_join_move_no_copy() {
+    let (mut stage, _hub) = start(5).await;
+    let mut entry = model(&stage);
+    entry["nodes"] = json!(1);
+    for at in 0..5 {
+        stage.stop(at).await;
+        reconfigure(stage.agent(at), |config| {
+            config["hold"] = json!({"model": entry})
+        });
+    }
+    stage.launch(0).await;
+    ready_on(&stage, "model", 1).await;
+    for at in 1..5 {
+        stage.launch(at).await;
+    }
+    stage.ready().await;
+    tokio::time::sleep(READY_MAX).await;
+    assert_eq!(holders(&stage, "model"), [0]);
 }
 
 #[tokio::test(start_paused = true)]

@@ -25,11 +25,11 @@ use super::resume::Resumption;
 use super::status::{EntryState, content_id, entry_id};
 use super::{cached, folder, selection, upkeep};
 use crate::error::{DiskError, OrderError};
-use crate::order::{ATTEMPT_TIMEOUT, Destination, Lifetime};
+use crate::order::{ATTEMPT_TIMEOUT, Destination};
 use crate::progress::Progress;
 use crate::queue::Ticket;
 use crate::reconciler::{Attempt, MemberLocks};
-use crate::retry::{Retries, with_jitter};
+use crate::retry::{Patience, Retries, with_jitter};
 
 /// How often a node checks that it still has an entry.
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
@@ -126,7 +126,7 @@ impl HeldEntry {
         self.update_state(|state| state.problem = None);
         self.context.reconciler.agent_ready_signal.cancelled().await;
         let mut next_attempt_at = Instant::now();
-        let mut retries = Retries::new(Lifetime::Held);
+        let mut retries = Retries::new(Patience::All);
         loop {
             let was_ready = self.state.is_ready;
             let is_ready = was_ready && self.check_and_renew().await;
@@ -135,7 +135,7 @@ impl HeldEntry {
                 let outcome = self.attempt_fetch().await;
                 let retry_delay = match &outcome {
                     Ok(()) => {
-                        retries = Retries::new(Lifetime::Held);
+                        retries = Retries::new(Patience::All);
                         None
                     }
                     Err(error) => retries.delay_after(error),

@@ -1,8 +1,9 @@
 //! Decides whether an entry selects this node.
 //!
-//! For a number of nodes, all members rank themselves alike. Each asks those above it, and holds
-//! the entry unless enough of them do. That needs no coordinator, and a node drops its copy only
-//! after the replacement is complete.
+//! For a number of nodes, all members rank themselves alike. A node takes the entry unless enough
+//! members have it, or rank higher and will get it. A holder gives it up only if enough higher
+//! members have it. So nodes that join move no copy, and none is dropped before its replacement is
+//! complete.
 
 use darter_config::hold::HoldEntry;
 use darter_exchange::gossip::Member;
@@ -42,33 +43,32 @@ pub(super) async fn is_selected(
     let members = roster.other_members.values().copied().chain([roster.me]);
     // Gossip has no labels, so the members that lack them would decide each zone's turn.
     let has_conditions = !nodes.labels.selects_every_node();
-    let mut above = if has_conditions {
+    let mut others = if has_conditions {
         ranking::rank_in_any_zone(&entry.name, members)
     } else {
         ranking::rank(&entry.name, members)
     };
-    if is_eligible {
-        above.truncate(
-            above
-                .iter()
-                .take_while(|member| **member != roster.me)
-                .count(),
-        );
-    } else {
-        // A holder that has lost its labels waits for its replacement, as the last in rank.
-        above.retain(|member| *member != roster.me);
-    }
+    let own_rank = others
+        .iter()
+        .take_while(|member| **member != roster.me)
+        .count();
+    others.remove(own_rank);
     // This keeps a large cluster from asking its first members all the time.
-    if !has_conditions && !state.is_ready && above.len() >= count + STAND_INS_MAX {
+    if !has_conditions && !state.is_ready && own_rank >= count + STAND_INS_MAX {
         return Ok(false);
     }
-    let mut others = Vec::new();
-    for members in above.chunks(ASKED_AT_ONCE) {
+    // A holder that has lost its labels waits for its replacement, as the last in rank.
+    let above_count = if is_eligible { own_rank } else { others.len() };
+    if state.is_ready {
+        others.truncate(above_count);
+    }
+    let mut states = Vec::new();
+    for members in others.chunks(ASKED_AT_ONCE) {
         let asked = members
             .iter()
             .map(|member| ask(member_queries.members(), *member, entry));
-        others.extend(join_all(asked).await.into_iter().flatten());
-        if holder_count(&others, state) >= count {
+        states.extend(join_all(asked).await);
+        if holder_count(&states, above_count, state) >= count {
             return Ok(false);
         }
     }
@@ -84,23 +84,23 @@ async fn ask(members: &MemberClient, member: Member, entry: &HoldEntry) -> Optio
     members.ask(member, &question).await.ok()?.states.pop()
 }
 
-/// Returns how many of the higher members count as holders. A node that has a copy counts only
-/// those that have one too.
-fn holder_count(others: &[HoldState], own: &EntryState) -> usize {
-    let mut ready = 0;
+/// Returns how many members count as holders. `others` has their answers in rank order, of which
+/// `above_count` rank above this node.
+fn holder_count(others: &[Option<HoldState>], above_count: usize, own: &EntryState) -> usize {
+    let is_ready = |state: &&HoldState| matches!(state, HoldState::Ready { .. });
+    let ready = others.iter().flatten().filter(is_ready).count();
+    if own.is_ready {
+        return ready;
+    }
     let mut willing = 0;
     let mut failing = 0_usize;
-    for state in others {
+    for state in others.iter().take(above_count).flatten() {
         match state {
-            HoldState::Ready { .. } => ready += 1,
             // A spare member may not have decided yet.
             HoldState::Spare | HoldState::Queued | HoldState::Working { .. } => willing += 1,
             HoldState::Failed(_) | HoldState::EntryNotConfigured => failing += 1,
-            HoldState::Unselected | HoldState::Declined(_) => {}
+            HoldState::Ready { .. } | HoldState::Unselected | HoldState::Declined(_) => {}
         }
-    }
-    if own.is_ready {
-        return ready;
     }
     ready + willing + failing.saturating_sub(REPLACED_FAILURES_MAX)
 }
@@ -110,25 +110,35 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_few_failing_members_are_replaced_and_only_a_copy_replaces_a_copy() {
+    fn a_copy_counts_at_any_rank_and_a_promise_only_from_above() {
         let ready = HoldState::Ready {
             commit: None,
             problem: None,
         };
-        let failed = HoldState::Failed(String::new());
-        let declined = HoldState::Declined(String::new());
+        let others = [
+            Some(HoldState::Queued),
+            None,
+            Some(HoldState::Spare),
+            Some(ready),
+        ];
         let holder = EntryState {
             is_ready: true,
             ..EntryState::default()
         };
-        for (others, for_newcomer, for_holder) in [
-            (vec![ready, HoldState::Queued, HoldState::Unselected], 2, 1),
-            (vec![failed.clone(); REPLACED_FAILURES_MAX], 0, 0),
-            (vec![failed; REPLACED_FAILURES_MAX + 2], 2, 0),
-            (vec![declined; 10], 0, 0),
-        ] {
-            assert_eq!(holder_count(&others, &EntryState::default()), for_newcomer);
-            assert_eq!(holder_count(&others, &holder), for_holder);
-        }
+        assert_eq!(holder_count(&others, 0, &EntryState::default()), 1);
+        assert_eq!(holder_count(&others, 4, &EntryState::default()), 3);
+        assert_eq!(holder_count(&others, 4, &holder), 1);
+    }
+
+    #[test]
+    fn all_members_that_decline_are_replaced_but_only_a_few_that_fail() {
+        let declined = vec![Some(HoldState::Declined(String::new())); 10];
+        let failed = vec![Some(HoldState::Failed(String::new())); 10];
+        let newcomer = EntryState::default();
+        assert_eq!(holder_count(&declined, 10, &newcomer), 0);
+        assert_eq!(
+            holder_count(&failed, 10, &newcomer),
+            10 - REPLACED_FAILURES_MAX
+        );
     }
 }

@@ -124,7 +124,8 @@ impl PreheatRequest {
             Some(copies @ 1..=KEPT_COPIES_MAX) if image.is_some() => Lifetime::Kept { copies },
             Some(_) => {
                 return Err(format!(
-                    "keep is for images, on 1 to {KEPT_COPIES_MAX} nodes"
+                    "keep is for images, on 1 to {KEPT_COPIES_MAX} nodes; a model or a file needs \
+                     an entry of hold, with a number as its nodes"
                 ));
             }
         };
