@@ -16,7 +16,8 @@
 //! - Clients: the [`quirks`] of client programs, the kinds of container [`runtime`], and the header
 //!   `Cache-Control` ([`cache_control`]).
 //! - Content: [`registry`] paths, [`image`] names and manifests, [`model`] names, the
-//!   [`file_name`] of a URL, a way to [`hash`] bytes, and the [`sizes`] that decide how content is shared.
+//!   [`file_name`] of a URL, a way to [`hash`] bytes, and the [`sizes`] that decide how content is
+//!   shared.
 //!
 //! Code that only one crate needs does not belong here.
 

@@ -201,7 +201,7 @@ impl Keeper {
     }
 
     /// Places the orders that rules require. In each *round*, it places all of this node's orders
-    /// again. A round begins when the members change, or [`ROUND_INTERVAL`] after the last round.
+    /// again. A round begins when the members change, or `ROUND_INTERVAL` after the last round.
     /// Never returns.
     pub async fn run(&self) {
         let mut sent_orders = SentKeepOrders::default();

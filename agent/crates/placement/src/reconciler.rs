@@ -148,7 +148,8 @@ impl Reconciler {
         let node_count = members.len() + 1;
         progress.update(|report| report.node_count = node_count as u64);
 
-        // With an image's manifests and the facts about its name, members can serve it in an outage.
+        // With an image's manifests and the facts about its name, members can serve it in an
+        // outage.
         let mut tasks = tasks.to_vec();
         tasks.extend(self.manifest_tasks(&order.source).await);
         let on_done = || progress.update(|report| report.done_node_count += 1);

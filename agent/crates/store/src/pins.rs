@@ -1,6 +1,6 @@
 //! Pins blobs on behalf of *owners*, so that they stay in the cache. The *kept images*, which the
-//! cluster keeps on a number of nodes (see `placement::keep`), are together one owner. Each entry of
-//! the configuration's `hold` list, which names the content that a node must always have, is
+//! cluster keeps on a number of nodes (see `placement::keep`), are together one owner. Each entry
+//! of the configuration's `hold` list, which names the content that a node must always have, is
 //! another owner.
 //!
 //! Unless it is poisoned or has no bytes yet, a pinned blob is evicted only on request

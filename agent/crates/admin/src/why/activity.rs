@@ -51,7 +51,7 @@ pub struct NodeActivity {
     /// The hosts that may have served the name through a `CONNECT` tunnel whose TLS the agent does
     /// not intercept. They are only listed if `pulls` is empty.
     pub tunnelled_hosts: Vec<String>,
-    /// Those of [`SHARING_CHECKS`] that fail.
+    /// Those of `SHARING_CHECKS` that fail.
     pub problems: Vec<FailedCheck>,
 }
 

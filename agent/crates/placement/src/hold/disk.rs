@@ -23,8 +23,8 @@
 //! The paths are relative to the *root*, the directory of all folders (`cache.folders`). NAME is
 //! the name of an entry of `hold`, and a revision is one version of its files. NAMESPACE is a
 //! Kubernetes namespace whose pods may mount the folder. KEY is the name under which a file is
-//! stored once for all folders (`PlacedFile::key`). SLOT is the hash of a file's path in the folder,
-//! and REV is a hash of the revision's file list. A file is *staged* when it is linked into
+//! stored once for all folders (`PlacedFile::key`). SLOT is the hash of a file's path in the
+//! folder, and REV is a hash of the revision's file list. A file is *staged* when it is linked into
 //! `staged` for the next revision. A revision is *published* when the link NAME points at it. The
 //! contents of a complete file and of a revision never change. A file is deleted once nothing links
 //! to it. Outside `.darter`, only the symlinks that point into it are ever removed.

@@ -3,8 +3,8 @@
 //! folder, so the cache needs no copy.
 //!
 //! A *revision* is one version of the folder's files. A file is stored once for all folders, in the
-//! directory `.darter/files`. Its *key* is its name in that directory (`PlacedFile::key`). To *stage*
-//! a file is to link it into the folder's next revision.
+//! directory `.darter/files`. Its *key* is its name in that directory (`PlacedFile::key`). To
+//! *stage* a file is to link it into the folder's next revision.
 //!
 //! A model's file is *small* if it is too short to be pulled through the swarm
 //! (`HubDocuments::is_too_short_for_swarm`). For outages, the proxy saves such a file as a

@@ -205,9 +205,9 @@ impl<'a> HubModel<'a> {
     }
 
     /// Reads the documents that the hub's own clients ask for, and that were not needed to list the
-    /// files. The responses are not used here, but the adapter saves each document that is read, for
-    /// the whole cluster. A hub other than the public one may not have all documents, so a failure
-    /// is no error.
+    /// files. The responses are not used here, but the adapter saves each document that is read,
+    /// for the whole cluster. A hub other than the public one may not have all documents, so a
+    /// failure is no error.
     async fn read_remaining_documents(&self, commit: &str) {
         for with_sizes in [false, true] {
             if let Some(url) = self

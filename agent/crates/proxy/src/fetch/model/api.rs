@@ -1,9 +1,9 @@
 //! Lets one node make each call to the model hub's API for the whole cluster.
 //!
 //! The API's responses about a commit, which list its files or describe it, never change. The hub's
-//! adapter saves them as *documents*: small responses whose body is in the cache and whose headers are a
-//! fact, so that all nodes can read them. When many nodes need the same document at once, the one
-//! that claims its URL fetches it.
+//! adapter saves them as *documents*: small responses whose body is in the cache and whose headers
+//! are a fact, so that all nodes can read them. When many nodes need the same document at once, the
+//! one that claims its URL fetches it.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
