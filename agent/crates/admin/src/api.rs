@@ -182,9 +182,9 @@ async fn task(admin: Admin, Path(task): Path<String>) -> Response {
 }
 
 async fn remove_task(admin: Admin, Path(task): Path<String>, uri: Uri) -> Response {
-    match (&admin.gossip, &admin.commander) {
-        (Some(gossip), Some(commander)) if is_cluster_wide(&uri) => {
-            tasks::remove_everywhere(&task, &admin.pulls, gossip, commander).await
+    match &admin.commander {
+        Some(commander) if is_cluster_wide(&uri) => {
+            tasks::remove_everywhere(&task, &admin.pulls, commander).await
         }
         _ => tasks::remove(&task, &admin.pulls).await,
     }

@@ -10,7 +10,7 @@ use axum::response::{IntoResponse as _, Response};
 use darter_common::readable;
 use darter_exchange::command::{self, Commander, RemoveOutcome};
 use darter_exchange::gossip::Gossip;
-use darter_exchange::pull::{Pulls, ReceivedBytes, is_per_upstream_copy_of};
+use darter_exchange::pull::{Pulls, ReceivedBytes};
 use darter_store::Store;
 use darter_swarm::holdings::QUARTERS_ALL;
 use darter_tracker::{Bitmap, Geometry, TaskId};
@@ -90,24 +90,14 @@ pub(super) async fn remove(id_or_digest: &str, pulls: &Arc<Pulls>) -> Response {
 pub(super) async fn remove_everywhere(
     id_or_digest: &str,
     pulls: &Arc<Pulls>,
-    gossip: &Gossip,
     commander: &Commander,
 ) -> Response {
     let Ok(task) = id_or_digest.parse::<TaskId>() else {
         return remove(id_or_digest, pulls).await;
     };
-    // One digest may belong to several tasks, because some blobs have a separate task for each
-    // upstream that they come from: a *per-upstream copy*. Each repository of an untrusted registry
-    // counts as an upstream here. A member of an earlier release removes only the exact task that
-    // it is told, so the peers are told all tasks that belong to the digest.
-    let gossiped_tasks = gossip.progress_by_task().into_keys();
-    let gossiped_copies = gossiped_tasks.filter(|other| is_per_upstream_copy_of(other, &task));
-    let tasks = gossiped_copies
-        .chain(pulls.task_and_per_upstream_copies(task))
-        .collect();
     let (local_reply, mut report) = tokio::join!(
         command::remove(task, pulls),
-        commander.remove_from_peers(&tasks)
+        commander.remove_from_peers(task)
     );
     report.done_count += usize::from(local_reply == RemoveOutcome::Done);
     let mut text = format!("removed from {} nodes\n", report.done_count);

@@ -177,18 +177,11 @@ impl Commander {
         report
     }
 
-    /// Makes all other members remove all `tasks`.
-    pub async fn remove_from_peers(&self, tasks: &BTreeSet<TaskId>) -> CommandReport {
+    /// Makes all other members [`remove`] `task`.
+    pub async fn remove_from_peers(&self, task: TaskId) -> CommandReport {
         let remove_on = |member: Member| async move {
-            let mut outcome = RemoveOutcome::NotCached;
-            for &task in tasks {
-                let answer = self.send_command(member, &RemoveTask(task)).await;
-                outcome = outcome.max(answer.unwrap_or(RemoveOutcome::Failed));
-                if outcome == RemoveOutcome::Failed {
-                    break;
-                }
-            }
-            outcome
+            let answer = self.send_command(member, &RemoveTask(task)).await;
+            answer.unwrap_or(RemoveOutcome::Failed)
         };
         let mut report = CommandReport::default();
         for (member, outcome) in ask_each(self.members.others(), remove_on).await {

@@ -109,7 +109,6 @@ mod waits;
 mod whole_download;
 mod withhold;
 
-pub use self::by_digest::is_per_upstream_copy_of;
 pub use self::download_stats::{DownloadSummary, ReceivedBytes};
 pub use self::error::PullError;
 pub use self::held_files::HeldDownload;

@@ -40,8 +40,7 @@ impl Question for RemoveTask {
     type Answer = RemoveOutcome;
 }
 
-/// The outcome for several tasks is the greatest of theirs.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RemoveOutcome {
     /// The node has nothing of the task.
     NotCached,

@@ -28,7 +28,7 @@ const SEARCHED_PARTS_MAX: u64 = 8192;
 /// Returns whether `task` is a per-upstream copy of `original`, a task whose ID is just a blob's
 /// digest.
 #[must_use]
-pub fn is_per_upstream_copy_of(task: &TaskId, original: &TaskId) -> bool {
+fn is_per_upstream_copy_of(task: &TaskId, original: &TaskId) -> bool {
     task != original && task.content() == Some(*original.digest())
 }
 
