@@ -19,8 +19,7 @@ const KILLS: u64 = 20;
 /// Three layers that download concurrently.
 const LAYERS_BYTES: [usize; 3] = [(96 << 20) + 99, (64 << 20) + 7, (48 << 20) + 1];
 
-/// The origin's rate, so that kills hit at many offsets. A run reads on while it stores a piece, so
-/// a faster origin would make the loss depend on the machine's speed.
+/// The origin's rate, so that kills hit at many offsets.
 const ORIGIN_MEGABITS: u32 = 160;
 
 /// Large enough to dwarf socket buffers.
@@ -28,6 +27,10 @@ const PIECE_BYTES: u64 = 4 << 20;
 
 /// Bytes that are sent but unread at a kill: the socket buffers on both sides of a connection.
 const SOCKET_BYTES: u64 = 1 << 20;
+
+/// Keeps the buffers within `SOCKET_BYTES`. By default, the kernel accepts several MiB while the
+/// agent stores a piece, and the origin counts them as sent.
+const RECEIVE_BUFFER_BYTES: usize = 256 << 10;
 
 /// Time limit for the origin to reach the next offset.
 const PROGRESS_DEADLINE: Duration = Duration::from_secs(30);
@@ -49,6 +52,8 @@ pub(super) async fn restart(world: &mut World) -> Result<String> {
     let mut cluster = LabCluster::start(world, origin.route(), 1, &on_disk).await?;
     let agent = cluster.agents.first_mut().context("a cluster of none")?;
     origin.host.limit_egress(ORIGIN_MEGABITS).await?;
+    let host = &agent.host;
+    host.limit_receive_buffers(RECEIVE_BUFFER_BYTES).await?;
     let files = world.directory("pulled")?;
 
     let seed = rand::random();
