@@ -16,7 +16,6 @@
 
 pub mod args;
 pub mod config;
-mod docker_credentials;
 pub mod extractor;
 pub mod forget;
 pub mod help;

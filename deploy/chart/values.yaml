@@ -92,11 +92,12 @@ models: false
 # Grants permission to read nodes, and the Secrets that the entries name.
 hold: {}
 #  llama:
-#    source: hf://org/model     # or an image, or a file's URL
+#    source: hf://org/model     # or s3://, gs://, az://, oci://, an image, or a file's URL
 #    include: ["*.json", "*.safetensors"]   # patterns as for `hf download`; defaults to all files
 #    exclude: ["original/*"]
 #    nodes: gpu=a100            # labels, or a number of nodes; defaults to all nodes
-#    secret: hf                 # in this namespace, with the key token, or an image pull Secret
+#    secret: hf                 # in this namespace: the key token, a pull Secret, or a bucket's variables
+#    endpoint: https://minio:9000           # a bucket's store, if it is not the cloud's own
 #    namespaces: [serving]      # each gets the folder as the read-only claim darter-llama
 
 docker:
@@ -163,6 +164,7 @@ minReadySeconds: 75             # how long a new agent must run before the rollo
 takeOverSeconds: 10             # with maxSurge, the least time that the old pod stays
 labels: {}                      # for all objects
 podLabels: {}                   # also for seeds
+serviceAccountAnnotations: {}   # for a workload identity (docs/buckets.md); also for seeds
 podAnnotations: {}              # also for seeds
 
 # The time that a pod has to stop. Clients may finish their downloads for config.drain, which

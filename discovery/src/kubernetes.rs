@@ -42,7 +42,7 @@ use tokio::sync::{mpsc, watch};
 use self::api::{RequestError, connect, read_json_body, send};
 use crate::index::SourceId;
 use crate::update::SourceUpdate;
-pub use namespace::{ApiError, config_map_value, create_warning_event, pods, secret_value};
+pub use namespace::{ApiError, config_map_value, create_warning_event, pods, secret_values};
 pub use node::{ZONE, labels, untaint, zone};
 pub use pod::{Crash, Pod, PodState};
 pub use rollout::finish_and_count;

@@ -11,7 +11,9 @@ use darter_exchange::reports::GetNodeReport;
 use darter_facts::fact::FactRequest;
 use darter_facts::peer_probe::ProbeRequest;
 use darter_facts::questions::{LearnKeys, SelectFacts};
-use darter_placement::hold::question::ReportHold;
+use darter_placement::hold::question::{
+    FindFolder, FollowSource, ListFolder, ReadSmallFiles, ReportHold,
+};
 use darter_swarm::wire::AnswerFrame;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -23,14 +25,18 @@ pub(crate) fn check(body: &[u8]) {
     check_as::<ClaimJob>(body);
     check_as::<FactRequest>(body);
     check_as::<FetchTask>(body);
+    check_as::<FindFolder>(body);
     check_as::<FinishJob>(body);
+    check_as::<FollowSource>(body);
     check_as::<GetMemberName>(body);
     check_as::<GetNodeReport>(body);
     check_as::<IsResumeRefused>(body);
     check_as::<LearnKeys>(body);
+    check_as::<ListFolder>(body);
     check_as::<MatchLabels>(body);
     check_as::<ProbeRequest>(body);
     check_as::<ReadNote>(body);
+    check_as::<ReadSmallFiles>(body);
     check_as::<RemoveTask>(body);
     check_as::<ReportHold>(body);
     check_as::<SelectFacts>(body);

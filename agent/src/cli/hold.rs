@@ -96,7 +96,9 @@ pub async fn hold(args: &HoldArgs) -> anyhow::Result<ExitCode> {
             has_no_entries,
         });
         let views = fetch_entries(&args.agent, &args.names, freshness).await;
-        let are_all_ready = |views: &Vec<EntryView>| views.iter().all(|view| view.is_ready);
+        // A pool at zero has no node to wait for.
+        let are_all_ready =
+            |views: &Vec<EntryView>| views.iter().all(|view| view.is_ready || view.has_no_nodes);
         let is_last_poll = args.wait.is_none_or(|wait| started_at.elapsed() >= wait);
         if is_last_poll || views.as_ref().is_ok_and(are_all_ready) {
             // `fetch_entries` also fails if all entries have been removed. Their held folders may

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, bail};
 
-use darter_common::image::ImageReference;
+use darter_common::image::{ARTIFACT_SCHEME, ImageReference};
 use darter_common::model::{self, Model};
 use darter_common::readable::{ByteSize, sanitized};
 use darter_common::terminal::{print, print_to_stderr};
@@ -22,13 +22,15 @@ use indicatif::{ProgressBar, ProgressStyle};
 use serde_json::Value;
 use tokio::time::{Instant, sleep};
 
-use super::docker_credentials;
+use darter_common::bucket::{BucketName, Cloud};
 use darter_common::headers::basic_authorization;
 use darter_placement::NodeUnpack;
 use darter_placement::preheat::{
     AGENT_STOPPED_MESSAGE, CANCELLED_MESSAGE_SUFFIX, PreheatError, PreheatKind, PreheatPhase,
     PreheatReply, PreheatRequest, PreheatStatus,
 };
+use darter_sources::bucket::{BucketAccess, BucketLogin};
+use darter_tools::docker_credentials;
 
 /// The interval between progress polls.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -59,7 +61,8 @@ const PASSWORD_BYTES_MAX: u64 = 16 * 1024;
 /// Arguments of `darter preheat`.
 #[derive(Clone, Debug, clap::Args)]
 pub struct PreheatArgs {
-    /// An image (written as for docker), a file's URL, or a model such as hf://ORG/MODEL.
+    /// An image (written as for docker), a file's URL, or a model: hf://ORG/MODEL, a prefix with
+    /// s3://, gs:// or az://, or an artifact with oci://.
     #[arg(value_name = "IMAGE|URL|MODEL")]
     pub what: String,
     /// The image platform, such as linux/arm64, or all. Defaults to this node's platform.
@@ -68,6 +71,9 @@ pub struct PreheatArgs {
     /// The files of a model.
     #[command(flatten)]
     pub patterns: PatternArgs,
+    /// The store of a bucket.
+    #[command(flatten)]
+    pub bucket: BucketAccess,
     /// The nodes to preheat: all, a number, zone=NAME, or labels such as gpu=a100. This node is
     /// always one of them, and by default the only one.
     #[arg(long, value_name = "NODES")]
@@ -178,6 +184,8 @@ async fn build_request(args: &PreheatArgs) -> anyhow::Result<PreheatRequest> {
     let mut secret_labels = Vec::new();
     let mut hub_settings = None;
     let mut authorization = None;
+    let mut variables = None;
+    let is_artifact = args.what.starts_with(ARTIFACT_SCHEME);
     let (kind, url) = if args.what.starts_with("http://") || args.what.starts_with("https://") {
         if !has_clear_host(&args.what) {
             bail!(UNCLEAR_HOST_MESSAGE);
@@ -200,8 +208,23 @@ async fn build_request(args: &PreheatArgs) -> anyhow::Result<PreheatRequest> {
         }
         hub_settings = Some(settings);
         (PreheatKind::Model, args.what.clone())
+    } else if let Some(cloud) = Cloud::of(&args.what) {
+        args.what
+            .parse::<BucketName>()
+            .map_err(anyhow::Error::msg)?;
+        let login = BucketLogin::from_environment(cloud).for_agent(cloud);
+        let login = login.map_err(anyhow::Error::msg)?;
+        if login.has_key() {
+            secret_labels.push("the bucket's key");
+        }
+        variables = Some(login);
+        (PreheatKind::Model, args.what.clone())
     } else {
-        let image = parse_image_reference(&args.what)?;
+        let image = if is_artifact {
+            ImageReference::parse_artifact(&args.what).map_err(anyhow::Error::msg)?
+        } else {
+            parse_image_reference(&args.what)?
+        };
         let secret_label;
         (authorization, secret_label) = match &args.username {
             Some(user) => (Some(read_credentials(user, io::stdin())?), "the password"),
@@ -213,16 +236,23 @@ async fn build_request(args: &PreheatArgs) -> anyhow::Result<PreheatRequest> {
         if authorization.is_some() {
             secret_labels.push(secret_label);
         }
-        (PreheatKind::Image, image.full_name().manifest_url())
+        if is_artifact {
+            (PreheatKind::Model, args.what.clone())
+        } else {
+            (PreheatKind::Image, image.full_name().manifest_url())
+        }
     };
     for (flag, is_given) in [
-        ("--username", args.username.is_some()),
+        ("--username", args.username.is_some() && !is_artifact),
         ("--unpack", args.unpack),
     ] {
         if is_given && kind != PreheatKind::Image {
             bail!("{flag} applies to images only");
         }
     }
+    args.bucket
+        .check(variables.is_some())
+        .map_err(anyhow::Error::msg)?;
     // This fails if `--include` or `--exclude` is given for anything but a model.
     let patterns = args.patterns.patterns(kind == PreheatKind::Model);
     let [include, exclude] = patterns
@@ -249,6 +279,9 @@ async fn build_request(args: &PreheatArgs) -> anyhow::Result<PreheatRequest> {
         unpack: Some(args.unpack),
         include,
         exclude,
+        endpoint: args.bucket.endpoint.as_ref().map(ToString::to_string),
+        variables,
+        metadata_service: args.bucket.metadata_service,
         ..PreheatRequest::new(kind, url)
     })
 }

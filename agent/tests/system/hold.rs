@@ -1,5 +1,7 @@
 //! Nodes hold the images, models and files that their configuration names.
 
+mod artifacts;
+mod buckets;
 mod config_map;
 mod hub;
 mod mounts;
@@ -8,6 +10,8 @@ mod order;
 mod pull_secret;
 mod revisions;
 mod rights;
+mod store;
+mod versions;
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -24,7 +28,8 @@ use serde_json::{Value, json};
 
 use self::hub::{Files, ModelHub, SOURCE, TOKEN, WEIGHTS, bytes};
 use crate::stage::{
-    LocalLog, MIB, Stage, StagePlan, ask, is_ready, metric, private, reconfigure, run, samples,
+    LocalLog, MIB, Stage, StagePlan, ask, command, is_ready, metric, outside, private, program,
+    reconfigure, run, samples,
 };
 use crate::{wait, wire};
 
@@ -130,6 +135,18 @@ fn stored(stage: &Stage, at: usize) -> u64 {
 
 fn length(files: &Files) -> u64 {
     files.values().map(|it| it.len() as u64).sum()
+}
+
+/// Runs `darter` with only these variables, and returns whether it has succeeded, and what it has said.
+async fn darter(words: &[&str], variables: &[(&str, &str)]) -> (bool, String) {
+    let mut darter = command(program());
+    darter
+        .args(words)
+        .env_clear()
+        .envs(variables.iter().copied());
+    let output = outside(darter.output()).await.unwrap();
+    let said = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
+    (output.status.success(), said)
 }
 
 async fn view(stage: &Stage, name: &str) -> Value {
@@ -550,7 +567,8 @@ async fn an_abandoned_revision_frees_its_space() {
     ready_on(&stage, "model", 1).await;
     let mut files = hub.files.clone();
     files.insert("added".to_owned(), bytes(9, MIB));
-    files.insert("too-long-for-the-disk".repeat(20), bytes(10, MIB));
+    let too_long_for_the_disk = vec!["a".repeat(250); 20].join("/");
+    files.insert(too_long_for_the_disk, bytes(10, MIB));
     hub.push(&files);
     says(&stage, "model", "it keeps its last revision").await;
     assert_eq!(

@@ -14,9 +14,13 @@
 {{- toYaml $entries }}
 {{- end }}
 
-{{/* The key of an entry's Secret. */}}
+{{/* The key of an entry's Secret. A bucket's has a key for each variable. */}}
 {{- define "darter.hold.key" }}
-{{- .secretKey | default (ternary "token" ".dockerconfigjson" (contains "://" .source)) }}
+{{- if .secretKey }}{{ .secretKey }}
+{{- else if regexMatch "^(s3|gs|az)://" .source }}*
+{{- else if regexMatch "^(hf|https?)://" .source }}token
+{{- else }}.dockerconfigjson
+{{- end }}
 {{- end }}
 
 {{/* Not empty if the agents need their node's labels. */}}

@@ -3,12 +3,20 @@
 {{- fail "config.cache.folders is for hosts: in the chart, config.cache.dir moves the folders too" }}
 {{- end }}
 {{- $condition := " *W( *!?= *W| +(not)?in *[(] *W( *, *W)* *[)]) *" | replace "W" "[A-Za-z0-9_./-]+" }}
+{{- $schemes := "hf://, s3://, gs://, az:// or oci://" }}
 {{- range $name, $entry := .Values.hold }}
 {{- if and ($entry).unpack (not $.Values.unpack) }}
 {{- fail (printf "hold.%s.unpack needs the value unpack" $name) }}
 {{- end }}
-{{- if and (or ($entry).namespaces ($entry).folder) (not (contains "://" (toString ($entry).source))) }}
-{{- fail (printf "hold.%s: an image cannot be a folder, and a model begins with hf://" $name) }}
+{{- $source := toString ($entry).source }}
+{{- if and (contains "://" $source) (not (regexMatch "^(hf|s3|gs|az|oci|https?)://[^/]" $source)) }}
+{{- fail (printf "hold.%s.source must be an image, a URL, or begin with %s" $name $schemes) }}
+{{- end }}
+{{- if and (or ($entry).namespaces ($entry).folder) (not (contains "://" $source)) }}
+{{- fail (printf "hold.%s: an image cannot be a folder, and a model begins with %s" $name $schemes) }}
+{{- end }}
+{{- if and (or ($entry).endpoint ($entry).metadata_service) (not (regexMatch "^(s3|gs|az)://" $source)) }}
+{{- fail (printf "hold.%s: endpoint and metadata_service are for s3://, gs:// and az://" $name) }}
 {{- end }}
 {{- $nodes := toString (dig "nodes" "all" ($entry | default dict)) }}
 {{- $isByNumber := regexMatch "^([1-9]|1[0-6])(,|$)" $nodes }}
@@ -22,8 +30,8 @@
 {{- if gt (len $patterns) 256 }}
 {{- fail (printf "hold.%s: include and exclude may have up to 256 patterns together" $name) }}
 {{- end }}
-{{- if and $patterns (not (hasPrefix "hf://" (toString ($entry).source))) }}
-{{- fail (printf "hold.%s: include and exclude select the files of a model, which begins with hf://" $name) }}
+{{- if and $patterns (not (regexMatch "^(hf|s3|gs|az|oci)://" $source)) }}
+{{- fail (printf "hold.%s: include and exclude select the files of a model, which begins with %s" $name $schemes) }}
 {{- end }}
 {{- range $namespace := ($entry).namespaces }}
 {{- $claim := dict "Values" $.Values "Capabilities" $.Capabilities "entry" $name "namespace" $namespace }}

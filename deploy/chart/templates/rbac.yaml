@@ -9,6 +9,10 @@ metadata:
   namespace: {{ $.Release.Namespace }}
   labels:
     {{- include "darter.labels" $ | nindent 4 }}
+  {{- with $.Values.serviceAccountAnnotations }}
+  annotations:
+    {{- toYaml . | nindent 4 }}
+  {{- end }}
 automountServiceAccountToken: false
 {{- end }}
 {{- $nodes := eq .Values.discovery "nodes" }}

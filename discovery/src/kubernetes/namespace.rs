@@ -69,13 +69,15 @@ pub async fn pods(label_selector: &str, field_selector: &str) -> Result<Vec<Pod>
     Ok(list.items.into_iter().map(Pod::from).collect())
 }
 
-/// Returns one value of a Secret, or `None` if it has no such key.
+/// Returns the values of a Secret, by their keys.
 ///
 /// # Errors
 /// Fails if the request does. It is not retried.
-pub async fn secret_value(name: &str, key: &str) -> Result<Option<Vec<u8>>, ApiError> {
-    let value = data_value::<v1::Secret, ByteString>(name, key).await?;
-    Ok(value.map(|ByteString(bytes)| bytes))
+pub async fn secret_values(name: &str) -> Result<BTreeMap<String, Vec<u8>>, ApiError> {
+    let values = data::<v1::Secret, ByteString>(name).await?.into_iter();
+    Ok(values
+        .map(|(key, ByteString(bytes))| (key, bytes))
+        .collect())
 }
 
 /// Returns one value of a ConfigMap, or `None` if it has no such key.
@@ -83,7 +85,7 @@ pub async fn secret_value(name: &str, key: &str) -> Result<Option<Vec<u8>>, ApiE
 /// # Errors
 /// Fails if the request does. It is not retried.
 pub async fn config_map_value(name: &str, key: &str) -> Result<Option<String>, ApiError> {
-    data_value::<v1::ConfigMap, String>(name, key).await
+    Ok(data::<v1::ConfigMap, String>(name).await?.remove(key))
 }
 
 /// Creates an event of the type Warning about a DaemonSet.
@@ -115,15 +117,15 @@ pub async fn create_warning_event(
     Ok(())
 }
 
-/// Returns one value of the `data` field of a Secret or a ConfigMap.
-async fn data_value<Kind, T>(name: &str, key: &str) -> Result<Option<T>, ApiError>
+/// Returns the `data` field of a Secret or a ConfigMap.
+async fn data<Kind, T>(name: &str) -> Result<BTreeMap<String, T>, ApiError>
 where
     Kind: Resource<DynamicType = ()>,
     T: DeserializeOwned,
 {
     let get = |objects: Request| objects.get(name, &GetParams::default());
     let object: DataObject<T> = request::<Kind, _>(OBJECT_BYTES_MAX, get).await?;
-    Ok(object.data.and_then(|mut data| data.remove(key)))
+    Ok(object.data.unwrap_or_default())
 }
 
 /// Sends one request about objects of one `Kind`, and parses the response. `build` creates the HTTP

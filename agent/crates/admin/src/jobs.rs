@@ -88,10 +88,7 @@ impl From<JobArgs> for preheat::PreheatRequest {
     fn from(args: JobArgs) -> Self {
         let non_empty = |text: Option<String>| text.filter(|text| !text.is_empty());
         Self {
-            keep: None,
             unpack: args.unpack,
-            kind: args.kind,
-            url: args.url,
             filter: non_empty(args.filtered_query_params),
             identifier: non_empty(args.tag),
             headers: args.headers.unwrap_or_default(),
@@ -100,8 +97,7 @@ impl From<JobArgs> for preheat::PreheatRequest {
                 .scope
                 .filter(|scope| scope == "all_peers")
                 .map(|_| "all".to_owned()),
-            include: Vec::new(),
-            exclude: Vec::new(),
+            ..Self::new(args.kind, args.url)
         }
     }
 }

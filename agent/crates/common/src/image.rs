@@ -6,6 +6,9 @@ mod name;
 pub use manifest::{MANIFEST_BYTES_MAX, Manifest, ManifestEntry, Platform, Schema1Layer};
 pub use name::{ImageName, ImageReference, NameError};
 
+/// The start of an artifact's name. An artifact is a folder of files in a registry.
+pub const ARTIFACT_SCHEME: &str = "oci://";
+
 /// An OCI image manifest (OCI image specification, media types).
 pub const OCI_MANIFEST: &str = "application/vnd.oci.image.manifest.v1+json";
 /// An OCI index of images for several platforms.

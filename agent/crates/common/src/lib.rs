@@ -15,12 +15,13 @@
 //! - Nodes: their [`labels`], and selectors for them.
 //! - Clients: the [`quirks`] of client programs, the kinds of container [`runtime`], and the header
 //!   `Cache-Control` ([`cache_control`]).
-//! - Content: [`registry`] paths, [`image`] names and manifests, [`model`] names, the
-//!   [`file_name`] of a URL, a way to [`hash`] bytes, and the [`sizes`] that decide how content is
-//!   shared.
+//! - Content: [`registry`] paths, [`image`] names and manifests, [`model`] and [`bucket`] names,
+//!   the [`file_name`] of a URL, a way to [`hash`] bytes, and the [`sizes`] that decide how content
+//!   is shared.
 //!
 //! Code that only one crate needs does not belong here.
 
+pub mod bucket;
 pub mod cache_control;
 pub mod clock;
 pub mod columns;

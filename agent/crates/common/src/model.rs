@@ -14,6 +14,10 @@ pub use self::patterns::{FilePattern, FilePatterns};
 /// The prefix of model names.
 pub const SCHEME: &str = "hf://";
 
+/// The end of the message about patterns for an image or a file.
+pub const FOR_SOURCES_WITH_FILES: &str =
+    "for models, which begin with hf://, s3://, gs://, az:// or oci://";
+
 /// The public hub.
 pub const PUBLIC_HUB_URL: &str = "https://huggingface.co";
 
@@ -253,6 +257,12 @@ impl Model {
 fn escaped_path(path: &str) -> String {
     let escape = |segment| utf8_percent_encode(segment, SEGMENT_ESCAPES).to_string();
     Vec::from_iter(path.split('/').map(escape)).join("/")
+}
+
+/// Returns whether a revision is a full commit hash, as opposed to a branch or a tag.
+#[must_use]
+pub fn is_commit(revision: &str) -> bool {
+    revision.len() == 40 && revision.bytes().all(|byte| byte.is_ascii_hexdigit())
 }
 
 #[cfg(test)]

@@ -492,11 +492,15 @@ pub(super) const KEYS: &[KeyDefinition] = &[
         "hold",
         "{}",
         "Up to 64 named images, models and files that nodes fetch and hold (docs/hold.md). source: \
-         an image, hf://ORG/MODEL or a URL. include, exclude: lists of patterns that select a \
-         model's files, as for `hf download`. nodes: all, labels such as gpu=a100,zone=a, or a \
-         number of nodes, which labels may follow, as in 2,pool=system. \
-         login_file: a file with USER:PASSWORD, a token, or docker's config.json. folder: a model \
-         or file appears in cache.folders. unpack: an image is unpacked. refresh: how often each \
+         an image, hf://ORG/MODEL, a URL, a bucket's prefix (s3://, gs://, az://) or an artifact \
+         (oci://). include, exclude: lists of patterns that select files, as for `hf download`. \
+         nodes: all, labels such as gpu=a100,zone=a, or a number of nodes, which labels may \
+         follow, as in 2,pool=system. login_file: a file with USER:PASSWORD, a token, docker's \
+         config.json, or a bucket's variables. endpoint: the URL of a bucket's store, such as \
+         MinIO's. metadata_service: a bucket's credentials may come from the cloud's metadata \
+         service. folder: a model or file appears in cache.folders, as a bucket or an artifact \
+         always does. \
+         unpack: an image is unpacked. refresh: how often each \
          node looks for a new revision (default: 10m). keep_old: how long an old revision of a \
          folder stays if it is not known to be mounted (default: 2m if cache.mount_table and the \
          entry's namespaces are both set, and otherwise until the node reboots). namespaces: the \

@@ -9,9 +9,10 @@ use std::path::PathBuf;
 use std::str::FromStr;
 use std::time::Duration;
 
-use darter_common::image::ImageReference;
+use darter_common::bucket::{self, BucketName, Cloud};
+use darter_common::image::{ARTIFACT_SCHEME, ImageReference};
 use darter_common::labels::LabelSelector;
-use darter_common::model::{self, FilePatterns, Model};
+use darter_common::model::{self, FOR_SOURCES_WITH_FILES, FilePatterns, Model};
 use darter_common::url::has_clear_host;
 use http::Uri;
 
@@ -43,12 +44,14 @@ const REFRESH_MIN: Duration = Duration::from_secs(10);
 const KEEP_OLD_FOR_NUMBER: Duration = Duration::from_secs(120);
 
 /// The keys of an entry.
-const KEYS: [&str; 10] = [
+const KEYS: [&str; 12] = [
     "source",
     "include",
     "exclude",
     "nodes",
     "login_file",
+    "endpoint",
+    "metadata_service",
     "folder",
     "namespaces",
     "unpack",
@@ -69,6 +72,10 @@ pub struct HoldEntry {
     pub node_selector: String,
     /// The file with the credentials for the source's upstream.
     pub login_file: Option<PathBuf>,
+    /// The URL of a bucket's store, if it is not the cloud's own.
+    pub endpoint: Option<Uri>,
+    /// Whether the cloud's metadata service may be asked for a bucket's credentials.
+    pub metadata_service: bool,
     /// Whether a model or a file is also provided as a held folder: a directory that pods can
     /// mount.
     pub wants_held_folder: bool,
@@ -96,6 +103,10 @@ pub enum HoldSource {
     Image(ImageReference),
     /// A model on the hub that `endpoints.hf` names.
     Model(Model),
+    /// A prefix or an object of a bucket.
+    Bucket(BucketName),
+    /// A folder of files in a registry.
+    Artifact(ImageReference),
     /// A file.
     File(Uri),
 }
@@ -136,8 +147,13 @@ impl HoldEntry {
     /// Returns a message for the operator.
     pub fn parsed_source(&self) -> Result<HoldSource, String> {
         let text = &self.source;
+        let in_source = |error: &str| format!("source: {error}");
         let source = if text.starts_with(model::SCHEME) {
-            HoldSource::Model(text.parse().map_err(|error| format!("source: {error}"))?)
+            HoldSource::Model(text.parse().map_err(|error: String| in_source(&error))?)
+        } else if Cloud::of(text).is_some() {
+            HoldSource::Bucket(text.parse().map_err(in_source)?)
+        } else if text.starts_with(ARTIFACT_SCHEME) {
+            HoldSource::Artifact(ImageReference::parse_artifact(text).map_err(in_source)?)
         } else if text.starts_with("http://") || text.starts_with("https://") {
             let url = text.parse::<Uri>().ok().filter(|url| {
                 has_clear_host(text)
@@ -150,18 +166,28 @@ impl HoldEntry {
                  in login_file",
             )?)
         } else {
-            let syntax_error = |_| "source: is not an image, hf://ORG/MODEL or a URL";
+            let syntax_error = |_| {
+                "source: is not an image, hf://ORG/MODEL, a URL, or a name with s3://, gs://, \
+                 az:// or oci://"
+            };
             HoldSource::Image(text.parse().map_err(syntax_error)?)
         };
+        let is_bucket = matches!(source, HoldSource::Bucket(_));
         match source {
-            HoldSource::Image(_) if self.wants_held_folder => {
-                Err("an image cannot be a folder, and a model begins with hf://".to_owned())
-            }
-            HoldSource::Model(_) | HoldSource::File(_) if self.unpack => {
+            HoldSource::Image(_) if self.wants_held_folder => Err(format!(
+                "an image cannot be a folder. That is {FOR_SOURCES_WITH_FILES}"
+            )),
+            _ if self.unpack && !matches!(source, HoldSource::Image(_)) => {
                 Err("unpack is for images".to_owned())
             }
             HoldSource::Image(_) | HoldSource::File(_) if !self.patterns.is_empty() => {
-                Err("include and exclude are for models, which begin with hf://".to_owned())
+                Err(format!("include and exclude are {FOR_SOURCES_WITH_FILES}"))
+            }
+            HoldSource::Bucket(_) | HoldSource::Artifact(_) if !self.wants_held_folder => {
+                Err("a bucket or an artifact is always held as a folder".to_owned())
+            }
+            _ if !is_bucket && (self.endpoint.is_some() || self.metadata_service) => {
+                Err("endpoint and metadata_service are for s3://, gs:// and az://".to_owned())
             }
             source => Ok(source),
         }
@@ -231,6 +257,10 @@ pub(super) fn read(reader: &mut TreeReader<'_>, warnings: &mut Vec<String>) -> V
             reader.report_problem_at(&raw_entry.location, path.as_str(), message);
             FilePatterns::default()
         });
+        // The cache would neither keep such a source's small files nor serve it in an outage.
+        let is_folder_by_default = source
+            .as_ref()
+            .is_some_and(|text| Cloud::of(text).is_some() || text.starts_with(ARTIFACT_SCHEME));
         let mut entry = HoldEntry {
             patterns,
             name: raw_entry.key.clone(),
@@ -240,7 +270,12 @@ pub(super) fn read(reader: &mut TreeReader<'_>, warnings: &mut Vec<String>) -> V
                 .field(map, &path, "nodes", bounded_text)
                 .unwrap_or_else(|| "all".to_owned()),
             login_file: reader.field(map, &path, "login_file", scalar::absolute_secret_file),
-            wants_held_folder: reader.field(map, &path, "folder", scalar::boolean) == Some(true),
+            endpoint: reader.field(map, &path, "endpoint", bucket::parse_endpoint),
+            metadata_service: reader.field(map, &path, "metadata_service", scalar::boolean)
+                == Some(true),
+            wants_held_folder: reader
+                .field(map, &path, "folder", scalar::boolean)
+                .unwrap_or(is_folder_by_default),
             namespaces: reader.scalars(
                 map.non_null_at_path("namespaces"),
                 &join_key_path(&path, "namespaces"),
@@ -305,6 +340,13 @@ mod tests {
             ("source: alpine, folder: true", "cannot be a folder"),
             ("source: 'hf://a/b', unpack: true", "for images"),
             ("source: alpine, exclude: ['*.bin']", "for models"),
+            ("source: 's3://b/../a'", "`..`"),
+            ("source: 'oci://model'", "an artifact's name"),
+            (
+                "source: 's3://b/a', folder: false",
+                "always held as a folder",
+            ),
+            ("source: alpine, metadata_service: true", "for s3://"),
             ("source: alpine, nodes: gpu", "nodes: expected `all`"),
             ("source: alpine, nodes: 0", "a number must be from 1"),
             ("source: alpine, nodes: '2,gpu'", "nodes: expected `all`"),

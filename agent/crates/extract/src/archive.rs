@@ -97,6 +97,11 @@ impl<R: BufRead> Archive<R> {
         Ok(None)
     }
 
+    /// Returns the length of the latest entry's content.
+    pub(crate) fn content_bytes(&self) -> u64 {
+        self.content_bytes
+    }
+
     /// Writes the content of the latest entry to `target`, straight from the stream's buffers.
     pub(crate) fn copy_content(&mut self, target: &mut impl Write) -> io::Result<()> {
         let mut content = (&mut self.stream).take(std::mem::take(&mut self.content_bytes));

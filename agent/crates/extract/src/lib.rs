@@ -2,7 +2,7 @@
 //!
 //! `stream` inflates and hashes the layer on a thread each, `archive` parses it, and `tree` writes
 //! the files. `inherit` finishes the folders that depend on lower layers, so all layers of an image
-//! can be extracted at once.
+//! can be extracted at once. `files` reads the plain files of an artifact's archive instead.
 //!
 //! The result is the one of containerd's
 //! [applier](https://github.com/containerd/containerd/blob/v2.2.1/pkg/archive/tar.go), or an error.
@@ -15,6 +15,7 @@
 
 mod archive;
 mod error;
+mod files;
 mod inherit;
 mod path;
 mod pax;
@@ -31,6 +32,7 @@ use darter_tracker::Digest;
 
 use self::archive::Archive;
 pub use self::error::ExtractError;
+pub use self::files::{ArchivedFile, read_files};
 use self::inherit::ImplicitFolders;
 use self::path::Root;
 use self::stream::ArchiveStream;

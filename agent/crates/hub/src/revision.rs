@@ -18,7 +18,8 @@ mod tests;
 
 use std::collections::BTreeSet;
 
-use darter_common::model::{FilePattern, FilePatterns};
+use darter_common::model::{FOR_SOURCES_WITH_FILES, FilePattern, FilePatterns};
+use darter_extract::Compression;
 use darter_tracker::Digest;
 use http::Uri;
 
@@ -36,10 +37,13 @@ pub const FILES_MAX: usize = 100_000;
 /// The most components that a file's path may have. A revision with a deeper path is rejected.
 const PATH_COMPONENTS_MAX: usize = 64;
 
+/// The longest name of a file or folder in Linux.
+const NAME_BYTES_MAX: usize = 255;
+
 /// The files of one version of a model, which are downloaded together.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct Revision {
-    /// The commit, if the upstream names one.
+    /// The commit or other version, if the upstream names one.
     pub commit: Option<String>,
     /// The files, in the order of their paths. There is at least one.
     files: Vec<RevisionFile>,
@@ -59,10 +63,14 @@ pub struct RevisionFile {
     pub size: Option<u64>,
     /// Its SHA-256. A hub lists that only for the large files that it stores in Git LFS.
     pub digest: Option<Digest>,
+    /// Changes with its bytes: git's SHA-1 at a hub, or an object's entity tag without its quotes.
+    pub tag: Option<String>,
+    /// Set if it is a tar archive, whose files take its place in a folder.
+    pub archive: Option<Compression>,
 }
 
 /// The reason that no revision can be built from an upstream's responses. A retry does not help.
-#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RevisionError {
     /// No valid URL can be built from the hub's URL, the model's name and a file's path.
     #[error("the hub's URL or the path of a file is invalid, or too long")]
@@ -91,7 +99,7 @@ pub enum RevisionError {
     /// The patterns select no file.
     #[error(
         "include and exclude select none of the {files} files of {model}. A pattern has to match a \
-         file's whole path in the repository"
+         file's whole path"
     )]
     NothingSelected {
         /// The model's name.
@@ -100,7 +108,7 @@ pub enum RevisionError {
         files: usize,
     },
     /// A file's path is invalid or conflicts with another file's, or its SHA-256 is malformed.
-    #[error("the hub lists {path:?}, which {reason}")]
+    #[error("the source lists {path:?}, which {reason}")]
     InvalidFile {
         /// The file's path.
         path: String,
@@ -111,7 +119,7 @@ pub enum RevisionError {
 
 /// The error for a download whose size or digest differs from the listed one.
 #[derive(Debug, thiserror::Error)]
-#[error("the download of {path} does not have the size or the digest that its hub lists")]
+#[error("the download of {path} does not have the size or the digest that its source lists")]
 pub struct WrongFile {
     path: String,
 }
@@ -119,12 +127,12 @@ pub struct WrongFile {
 /// The options with which a command selects files of a model.
 #[derive(Clone, Debug, Default, clap::Args)]
 pub struct PatternArgs {
-    /// Fetch only the files of a model that match, such as '*.safetensors'.
+    /// Fetch only the files that match, such as '*.safetensors'.
     ///
     /// The option can be repeated. Patterns match a file's whole path, as for `hf download`.
     #[arg(long, value_name = "PATTERN")]
     pub include: Vec<FilePattern>,
-    /// Skip the files of a model that match, such as 'original/*'.
+    /// Skip the files that match, such as 'original/*'.
     #[arg(long, value_name = "PATTERN")]
     pub exclude: Vec<FilePattern>,
 }
@@ -134,41 +142,29 @@ impl PatternArgs {
     ///
     /// # Errors
     /// Returns a message for the user if there are more than 256 patterns, or if there are any
-    /// although `is_model` says that the command fetches something other than a model.
-    pub fn patterns(&self, is_model: bool) -> Result<FilePatterns, String> {
+    /// although the source has no files to select.
+    pub fn patterns(&self, has_files: bool) -> Result<FilePatterns, String> {
         let patterns = FilePatterns::new(self.include.clone(), self.exclude.clone())?;
-        if !is_model && !patterns.is_empty() {
-            return Err("--include and --exclude are for models, which begin with hf://".into());
+        if !has_files && !patterns.is_empty() {
+            return Err(format!(
+                "--include and --exclude are {FOR_SOURCES_WITH_FILES}"
+            ));
         }
         Ok(patterns)
     }
 }
 
 impl Revision {
-    /// Creates a revision, after checking that its files can be stored below one folder. Their
-    /// paths come from the upstream and are not trusted. No path may leave the folder, belong to
-    /// two files, or be both a file and a folder.
-    fn new(commit: Option<String>, mut files: Vec<RevisionFile>) -> Result<Self, RevisionError> {
+    /// # Errors
+    /// See [`check_paths`].
+    pub fn new(
+        commit: Option<String>,
+        mut files: Vec<RevisionFile>,
+    ) -> Result<Self, RevisionError> {
         files.sort_by(|one, other| one.path.cmp(&other.path));
         // The pages of a listing may overlap.
         files.dedup();
-        let mut paths = BTreeSet::new();
-        for RevisionFile { path, .. } in &files {
-            let is_valid = path.split('/').all(file_name::is_file_name)
-                && path.split('/').count() <= PATH_COMPONENTS_MAX;
-            // If a parent folder of `path` is also listed as a file, that file sorts earlier, and
-            // so is in `paths` already.
-            let has_file_as_parent = || {
-                path.match_indices('/')
-                    .any(|(end, _)| paths.contains(&path[..end]))
-            };
-            if !is_valid || has_file_as_parent() || !paths.insert(path.as_str()) {
-                return Err(RevisionError::InvalidFile {
-                    path: path.clone(),
-                    reason: "is not a valid relative path, or conflicts with another listed file",
-                });
-            }
-        }
+        check_paths(files.iter().map(|file| file.path.as_str()))?;
         Ok(Self {
             commit,
             files,
@@ -181,12 +177,8 @@ impl Revision {
     pub fn from_url(url: &Uri) -> Self {
         let parsed = url.to_string().parse().ok();
         let file_name = parsed.and_then(|url| file_name::from_url(&url));
-        let file = RevisionFile {
-            path: file_name.unwrap_or_else(|| "file".to_owned()),
-            url: url.clone(),
-            size: None,
-            digest: None,
-        };
+        let path = file_name.unwrap_or_else(|| "file".to_owned());
+        let file = RevisionFile::new(path, url.clone());
         Self {
             commit: None,
             files: vec![file],
@@ -208,7 +200,48 @@ impl Revision {
     }
 }
 
+/// Checks that files can be stored below one folder. Their paths come from the upstream and are not
+/// trusted.
+///
+/// # Errors
+/// If a path leaves the folder, belongs to two files, or is both a file and a folder.
+pub fn check_paths<'a>(paths: impl Iterator<Item = &'a str>) -> Result<(), RevisionError> {
+    let mut paths = Vec::from_iter(paths);
+    paths.sort_unstable();
+    let mut seen = BTreeSet::new();
+    for path in paths {
+        let is_name = |name: &str| file_name::is_file_name(name) && name.len() <= NAME_BYTES_MAX;
+        let is_valid =
+            path.split('/').all(is_name) && path.split('/').count() <= PATH_COMPONENTS_MAX;
+        // A file with the name of a parent folder sorts earlier.
+        let has_file_as_parent = || {
+            path.match_indices('/')
+                .any(|(end, _)| seen.contains(&path[..end]))
+        };
+        if !is_valid || has_file_as_parent() || !seen.insert(path) {
+            return Err(RevisionError::InvalidFile {
+                path: path.to_owned(),
+                reason: "is not a valid relative path, or conflicts with another listed file",
+            });
+        }
+    }
+    Ok(())
+}
+
 impl RevisionFile {
+    /// Returns a plain file of which nothing else is known.
+    #[must_use]
+    pub fn new(path: String, url: Uri) -> Self {
+        Self {
+            path,
+            url,
+            size: None,
+            digest: None,
+            tag: None,
+            archive: None,
+        }
+    }
+
     /// Compares a download of this file with the listing. A length or digest that is unknown on
     /// either side is not compared.
     ///

@@ -39,7 +39,7 @@ impl Sink for CacheSink<'_> {
             self.store_small_file(listing, item).await?
         } else {
             let cached = self.pull(item).await?;
-            if is_model {
+            if is_model || matches!(self.fetch.source(), Source::Bucket(_)) && cached.is_some() {
                 // Without a task, the length counts as 0, and so differs from a listed size.
                 let length = cached.map_or(0, |(_, length)| length);
                 item.verify(Some(length), cached.and_then(|(task, _)| task.content()))?;
@@ -49,11 +49,11 @@ impl Sink for CacheSink<'_> {
         let (task, length) = cached.unzip();
         Ok(PlacedFile {
             path: item.path.clone(),
-            key: String::new(),
             length: length.or(item.size).unwrap_or(0),
-            sha256: None,
             task,
             has_version: true,
+            tag: item.tag.clone(),
+            ..PlacedFile::default()
         })
     }
 
@@ -111,7 +111,7 @@ impl CacheSink<'_> {
         let cached = task.zip(body.length);
         match cached {
             Some((task, length)) if self.cached_tasks.contains(&task) => {
-                self.progress.add_received(length);
+                self.progress.add_present(length);
             }
             _ => {
                 while let Some(chunk) = body.next_chunk().await? {
@@ -139,10 +139,10 @@ impl CacheSink<'_> {
             bytes.extend_from_slice(&chunk);
         }
         let length = bytes.len() as u64;
-        let digest = sha256(&bytes);
-        item.verify(Some(length), Some(digest))?;
+        item.verify(Some(length), Some(sha256(&bytes)))?;
         let small_files = listing.small_files.as_ref();
-        let Some(task) = small_files.and_then(|names| names.task(digest, length)) else {
+        let Some(task) = small_files.and_then(|names| names.task_of_small_file(item, &bytes))
+        else {
             return Ok(None);
         };
         self.pulls.store_and_register(task, bytes.into()).await?;

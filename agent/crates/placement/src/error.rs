@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use darter_common::readable::ByteSize;
 use darter_exchange::pull::PullError;
-use darter_hub::revision::{RateLimited, WrongFile};
+use darter_extract::ExtractError;
+use darter_hub::revision::{RateLimited, RevisionError, WrongFile};
 use darter_proxy::fetch::FetchError;
 use darter_store::StoreError;
 
@@ -18,6 +19,10 @@ pub(crate) enum OrderError {
     Fetch(#[from] FetchError),
     #[error(transparent)]
     WrongFile(#[from] WrongFile),
+    #[error(transparent)]
+    Revision(#[from] RevisionError),
+    #[error("an archive of the artifact cannot be used: {0}")]
+    Archive(#[from] ExtractError),
     #[error(transparent)]
     Disk(#[from] DiskError),
     #[error(transparent)]

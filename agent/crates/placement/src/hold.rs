@@ -15,15 +15,20 @@
 //! | `credentials` | reads an entry's credentials |
 //! | `resume` | requests only the files of a revision that are missing |
 //! | `cached` | holds an image, or an entry that wants no folder, by pinning it in the cache |
-//! | `folder`, `download` | hold an entry as a folder; write one of its files |
+//! | `folder`, `download`, `staging` | hold an entry as a folder; request one of its files; write it |
+//! | `archive` | replaces an artifact's tar archives by their files |
+//! | `copy`, `offer` | take a version from the node's old revisions or from a member; offer one |
+//! | `pool` | has the nodes of an entry change their version together |
 //! | `disk`, `record` | the layout of the folders on disk; what an entry has fetched |
 //! | `mounts` | finds the revisions that pods have mounted |
 //! | `upkeep` | deletes old revisions (*sweeping*), and checks the files for damage (*scrubbing*) |
 //! | `status`, `view` | the state of each entry on this node; on all nodes |
 //! | `list` | prepares the disk for a changed list of entries, and removes unlisted ones |
 
+mod archive;
 mod cached;
 mod context;
+mod copy;
 mod credentials;
 mod disk;
 mod download;
@@ -32,10 +37,13 @@ mod folder;
 mod labels;
 mod list;
 mod mounts;
+mod offer;
+mod pool;
 pub mod question;
 mod record;
 mod resume;
 mod selection;
+mod staging;
 mod status;
 mod upkeep;
 mod view;

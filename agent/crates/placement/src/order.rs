@@ -1,7 +1,9 @@
 //! What is to be where, and for how long.
 
+use darter_common::image::ImageReference;
 use darter_exchange::command::NodeSelector;
-use darter_proxy::fetch::Source;
+use darter_proxy::fetch::{Fetcher, Source};
+use http::Uri;
 use tokio::time::{Duration, Instant};
 
 /// The timeout for one attempt at an order, longer than any image takes.
@@ -44,4 +46,11 @@ pub(crate) enum Destination {
     Snapshots {
         deadline: Instant,
     },
+}
+
+/// Returns the URL of an image's or artifact's manifest.
+pub(crate) fn manifest_url(fetcher: &Fetcher, name: &ImageReference) -> Result<Uri, String> {
+    let url = name.full_name().manifest_url().parse();
+    let url = url.map_err(|_| "source: is not a valid image".to_owned())?;
+    Ok(fetcher.with_mirror_scheme(url))
 }

@@ -168,10 +168,11 @@ impl Preheats {
         if self.stopping.is_cancelled() {
             return Err(PreheatError::Stopping);
         }
-        let credentials = request.credentials().map_err(PreheatError::Invalid)?;
         let order = request
             .order(&self.reconciler)
             .map_err(PreheatError::Invalid)?;
+        let credentials = request.credentials(&order.source);
+        let credentials = credentials.map_err(PreheatError::Invalid)?;
         let unpacks = matches!(order.destination, Destination::Snapshots { .. });
         let id_without_headers = id_without_headers(&request, unpacks);
         let id = preheat_id(&id_without_headers, &request, &self.salt);
@@ -269,7 +270,7 @@ impl Preheats {
         let resolve = || async { Ok(fetch.current_version(None).await?) };
         let version = match order.source {
             Source::Model(..) => retry_step(order, progress, resolve).await?,
-            Source::Image(..) | Source::File(..) => None,
+            _ => None,
         };
         let attempt = Attempt {
             order,

@@ -2,12 +2,16 @@
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
+use std::time::Duration;
 
 use darter_common::lock::lock;
 use darter_common::readable::{abbreviated_list, sanitized};
 use darter_images::UnpackState;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
+
+/// The rate is that of the last one to two such windows.
+const RATE_WINDOW: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Default)]
 pub(crate) struct Progress(Mutex<ProgressReport>);
@@ -19,6 +23,11 @@ pub(crate) struct ProgressReport {
     /// The bytes that this node has, including those that it had before.
     pub(crate) received_bytes: u64,
     pub(crate) received_at: Option<Instant>,
+    /// The bytes that have been downloaded, and that count at the start of the last two windows.
+    downloaded_bytes: u64,
+    windows: Option<[(Instant, u64); 2]>,
+    /// Whether all files are on the node, and the order waits for other nodes to have theirs.
+    pub(crate) is_staged: bool,
     /// Whether the order waits for an earlier one.
     pub(crate) is_queued: bool,
     /// The nodes that are to get the content, including this one.
@@ -47,11 +56,38 @@ impl Progress {
         })
     }
 
+    /// Counts bytes that have just been downloaded.
     pub(crate) fn add_received(&self, bytes: u64) {
+        self.add_present(bytes);
+        self.update(|report| {
+            let mark = (Instant::now(), report.downloaded_bytes);
+            let [earlier, latest] = report.windows.get_or_insert([mark; 2]);
+            if latest.0.elapsed() >= RATE_WINDOW {
+                *earlier = std::mem::replace(latest, mark);
+            }
+            report.downloaded_bytes += bytes;
+        });
+    }
+
+    /// Counts bytes that the node had already.
+    pub(crate) fn add_present(&self, bytes: u64) {
         self.update(|report| {
             report.received_bytes = report.received_bytes.saturating_add(bytes);
             report.received_at = Some(Instant::now());
         });
+    }
+}
+
+impl ProgressReport {
+    /// Returns 0 until the download has run for a moment.
+    pub(crate) fn bytes_per_second(&self) -> u64 {
+        let Some([(since, earlier_bytes), _]) = self.windows else {
+            return 0;
+        };
+        let millis = since.elapsed().as_millis() as u64;
+        ((self.downloaded_bytes - earlier_bytes) * 1000)
+            .checked_div(millis)
+            .unwrap_or(0)
     }
 }
 
@@ -108,6 +144,19 @@ impl NodeUnpack {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn the_rate_is_that_of_recent_downloads() {
+        let progress = Progress::default();
+        progress.add_present(1 << 40);
+        for bytes_per_second in [1000, 10] {
+            for _ in 0..20 {
+                progress.add_received(bytes_per_second);
+                tokio::time::advance(Duration::from_secs(1)).await;
+            }
+            assert_eq!(progress.report().bytes_per_second(), bytes_per_second);
+        }
+    }
 
     #[test]
     fn nodes_in_one_state_share_a_line() {

@@ -16,7 +16,7 @@ use darter_store::Store;
 use darter_tracker::TaskId;
 use futures_util::future::OptionFuture;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
-use tokio::sync::Mutex;
+use tokio::sync::{Mutex, Semaphore};
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
@@ -32,6 +32,11 @@ use crate::{members, snapshots};
 
 /// The number of an order's items that are downloaded at once, as in docker and containerd.
 const CONCURRENT_ITEMS: usize = 3;
+
+/// The same for a bucket or an artifact, whose small files are bound by round trips and syncs.
+const CONCURRENT_FILES: usize = 32;
+const CONCURRENT_LARGE_FILES: usize = 4;
+const LARGE_FILE_BYTES_MIN: u64 = 4 << 20;
 
 /// The parts of the agent that orders use. Those for other members are `None` without a cluster
 /// secret.
@@ -57,7 +62,7 @@ pub(crate) struct Attempt<'a> {
     pub(crate) order: &'a Order,
     /// The order's source, with the caller's credentials.
     pub(crate) fetch: &'a Fetch,
-    /// The commit or digest, if the source has been asked for it.
+    /// The commit or other version, if the source has been asked for it.
     pub(crate) version: Option<&'a str>,
     pub(crate) progress: &'a Progress,
     pub(crate) locks: &'a MemberLocks,
@@ -239,17 +244,22 @@ impl Attempt<'_> {
 
         let sink = &*sink;
         let wait_for_turn = &wait_for_turn;
+        let large_files = &Semaphore::new(CONCURRENT_LARGE_FILES);
         let store = |index: usize| async move {
+            let is_large = listing.items[index].size >= Some(LARGE_FILE_BYTES_MIN);
+            let _permit = OptionFuture::from(is_large.then(|| large_files.acquire())).await;
             // An earlier order may have entered the queue since the last item.
             wait_for_turn().await;
             let step = || sink.store(listing, &listing.items[index]);
             retry_step(self.order, self.progress, step).await
         };
         let stores = stream::iter(0..listing.items.len()).map(store);
-        let mut files: Vec<_> = stores
-            .buffer_unordered(CONCURRENT_ITEMS)
-            .try_collect()
-            .await?;
+        let concurrency = match self.order.source {
+            Source::Bucket(_) | Source::Artifact(..) => CONCURRENT_FILES,
+            Source::Image(..) | Source::Model(..) | Source::File(..) => CONCURRENT_ITEMS,
+        };
+        let mut files: Vec<_> = stores.buffer_unordered(concurrency).try_collect().await?;
+        self.fetch.confirm_listing().await?;
         files.sort_by(|one, other| one.path.cmp(&other.path));
         Ok(Placed {
             lacks_documents: listing.lacks_documents,

@@ -1,7 +1,7 @@
 //! The place where the items of an order are stored on this node: the cache, or a folder.
 
 use darter_proxy::fetch::{Item, Listing};
-use darter_tracker::TaskId;
+use darter_tracker::{Digest, TaskId};
 use serde::{Deserialize, Serialize};
 
 use crate::error::OrderError;
@@ -40,7 +40,7 @@ pub(crate) struct Placed {
 }
 
 /// An item that this node has. The records of `hold` store this type.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct PlacedFile {
     /// The file's path in the held folder, or the item's path in its listing.
     pub(crate) path: String,
@@ -56,11 +56,31 @@ pub(crate) struct PlacedFile {
     /// Whether the upstream identifies the file's version, so that a change shows without a
     /// download.
     pub(crate) has_version: bool,
+    /// The listing's [`Item::tag`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) tag: Option<String>,
 }
 
 impl PlacedFile {
+    /// Returns whether a listing of the same source shows that `item` is this file.
+    pub(crate) fn is_listed_as(&self, item: &Item) -> bool {
+        let digest = item.digest.map(hex_digits);
+        let has_same_digest = digest.is_some() && digest == self.sha256;
+        let has_same_tag = item.tag.is_some() && item.tag == self.tag;
+        self.path == item.path
+            && item.size == Some(self.length)
+            && (has_same_digest || has_same_tag)
+    }
+
     /// Returns whether the file lies in `.darter/files`, and not in the cache.
     pub(crate) fn is_stored_for_folder(&self) -> bool {
         !self.key.is_empty()
     }
+}
+
+/// Returns the hexadecimal digits of a digest.
+pub(crate) fn hex_digits(digest: Digest) -> String {
+    let text = digest.to_string();
+    let (_algorithm, digits) = text.split_once(':').unwrap_or_default();
+    digits.to_owned()
 }

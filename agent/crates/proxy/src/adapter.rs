@@ -155,6 +155,8 @@ pub(crate) enum ContentKind {
         /// `false`, wrong bytes need not mean a damaged blob. They may be a sign-in page, which
         /// some registries send for any digest.
         is_confirmed: bool,
+        /// Whether it is a file of an artifact. A large one is shared in parts, as a folder serves it.
+        is_file: bool,
     },
     /// A file that is neither a registry's blob nor a hub's file.
     File,

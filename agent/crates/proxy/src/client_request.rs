@@ -395,7 +395,7 @@ pub(crate) fn server_of(url: &Uri) -> Result<Server, Refusal> {
 }
 
 /// The description of a file beyond its URL. `darter get` sends it form-encoded in a header, as the
-/// parameters `filter`, `identifier` and `digest`. The filter may
+/// parameters `filter`, `identifier`, `digest` and `object`. The filter may
 /// instead come from one of the operator's `rules`, and the digest from a package index's link.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct FileHints {
@@ -412,6 +412,9 @@ pub(crate) struct FileHints {
     pub(crate) identifier: String,
     /// The expected hash of the content.
     pub(crate) digest: Option<Digest>,
+    /// Set if the caller has found the file in a bucket's listing, with this length. Its entity tag
+    /// then shows every change, and all who may read it get the same bytes.
+    pub(crate) object_bytes: Option<u64>,
 }
 
 impl FileHints {
@@ -426,6 +429,7 @@ impl FileHints {
             match &*name {
                 "filter" => hints.filter = split_filter(&value),
                 "identifier" => hints.identifier = value.into_owned(),
+                "object" => hints.object_bytes = value.parse().ok(),
                 "digest" => {
                     let digest = value.parse().ok().filter(is_content_digest);
                     hints.digest = Some(digest.ok_or(Refusal::MalformedDigest)?);
@@ -480,6 +484,7 @@ mod tests {
             hints,
             FileHints {
                 is_named_as_file: true,
+                object_bytes: None,
                 filter,
                 is_operator_filter: false,
                 identifier: "a&b é".to_owned(),

@@ -298,7 +298,7 @@ impl<F: FnOnce(Bytes, bool)> BodyCopy<F> {
 
 /// Decompresses a body. If that fails or the result is too long, the error has as much of the
 /// body's start as could be decompressed.
-fn decode(bytes: Bytes, headers: &HeaderMap) -> Result<Bytes, Bytes> {
+pub(crate) fn decode(bytes: Bytes, headers: &HeaderMap) -> Result<Bytes, Bytes> {
     if !list_elements(headers, &CONTENT_ENCODING).eq(["gzip"]) {
         // No content encoding other than gzip can be decoded here.
         return if has_content_encoding(headers) {

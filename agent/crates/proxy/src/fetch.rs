@@ -6,12 +6,14 @@
 //!
 //! A [`Fetch`] resolves a [`Source`] to a [`Listing`] of items, and opens each item for a
 //! [`Destination`]. It sends its requests through a `session`, which has the caller's
-//! [`Credentials`]. `image` and `model` list those two kinds of source. `confirm` asks registries
-//! about the images that containerd already has.
+//! [`Credentials`]. `image`, `model`, `artifact` and `bucket` list those kinds of source. `confirm`
+//! asks registries about the images that containerd already has.
 
 mod adapters;
 mod answer;
+mod artifact;
 mod body;
+mod bucket;
 mod confirm;
 mod error;
 mod fetcher;

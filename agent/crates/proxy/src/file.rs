@@ -39,6 +39,7 @@ use self::ends::Comparison;
 use crate::adapter::{Adapter, Content, ContentKind, Description, Grant, Services, VersionGuard};
 use crate::authorize::{AccessResult, check_file, destination};
 use crate::client_request::ClientRequest;
+use crate::open::SWARM_FILE_BYTES_MIN;
 use crate::outcome::{Failure, Reply, ServedFrom};
 use crate::{open, range};
 
@@ -100,7 +101,12 @@ impl Adapter for FileAdapter<'_> {
             // whether the client may be resuming a download.
             let intent = client_request.read_intent();
             let is_download = requested.bytes_max() == u64::MAX || intent.resumes_with_closed_range;
-            if !is_download && requested.bytes_max() < SWARM_RANGE_BYTES_MIN {
+            let is_object = hints.object_bytes.is_some();
+            if !is_download && requested.bytes_max() < SWARM_RANGE_BYTES_MIN
+                || hints
+                    .object_bytes
+                    .is_some_and(|bytes| bytes < SWARM_FILE_BYTES_MIN)
+            {
                 return bypass(MissReason::Small).await;
             }
             let access_result = match check_access(services, client_request).boxed().await? {
@@ -124,9 +130,10 @@ impl Adapter for FileAdapter<'_> {
             };
             // A file that is still being written keeps its date, and nginx its `ETag`, until the
             // second ends. A later change makes the download fail its validator.
-            if headers
-                .get(LAST_MODIFIED)
-                .is_some_and(|modified| headers.get(DATE) == Some(modified))
+            if !is_object
+                && headers
+                    .get(LAST_MODIFIED)
+                    .is_some_and(|modified| headers.get(DATE) == Some(modified))
             {
                 sleep(Duration::from_secs(1)).await;
             }
@@ -148,7 +155,7 @@ impl Adapter for FileAdapter<'_> {
                     .insert(redirect_key(&location), ());
                 return Ok(Reply::redirect(location).into());
             }
-            if is_html(&headers) || !if_match_holds(client_headers, &headers) {
+            if !is_object && is_html(&headers) || !if_match_holds(client_headers, &headers) {
                 return bypass(MissReason::Unusual).await;
             }
             // `darter get`, and a client that knows the digest, want the file's exact bytes. They
@@ -160,7 +167,7 @@ impl Adapter for FileAdapter<'_> {
             }
             let mut upstream_request = client_request.upstream_request.clone();
             upstream_request.version = FileVersion::from_response(&headers);
-            let earlier_task = length.and_then(|length| {
+            let earlier_task = length.filter(|_| !is_object).and_then(|length| {
                 earlier::task_in_earlier_release(&upstream_request, hints, &headers, length)
             });
             // Without a task, the file cannot be shared, and `open` reads it from the upstream.
@@ -183,7 +190,9 @@ impl Adapter for FileAdapter<'_> {
                 upstream_request.version = None;
             }
             let mut is_access_proven = false;
-            if let (Some(named), Some(length), None) = (task, length, digest) {
+            if let (Some(named), Some(length), None) = (task, length, digest)
+                && !is_object
+            {
                 match ends::compare(services, &upstream_request, named, length, is_download)
                     .boxed()
                     .await

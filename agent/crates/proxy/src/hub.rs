@@ -1,8 +1,8 @@
 //! The adapter for a model hub. With `HF_ENDPOINT=http://AGENT/hf`, the cluster downloads each file
 //! from the hub once.
 //!
-//! For each client and file, the agent asks the hub whether the client may read the file, using the
-//! client's token. The hub reports the SHA-256 and length, and the swarm serves the bytes. The hub
+//! The agent asks the hub whether the client may read a file, using the client's token. The hub
+//! reports the SHA-256 and length, and the swarm serves the bytes. The hub
 //! redirects the downloads of large files to another server, its *storage*. The agent removes those
 //! redirects from its responses, and also the hints that point to Xet (the hub's chunk-based
 //! protocol). Otherwise clients would follow the redirects and the hints, and bypass the swarm. The
@@ -13,6 +13,7 @@
 //!
 //! - `paths` and `resource` parse URLs.
 //! - `head` asks the hub to describe a file, `metadata` has the result, and `grants` caches it.
+//! - `commit_grants` lets that one answer cover the commit's other files, which its listing describes.
 //! - `requests` derives the agent's requests from the client's.
 //! - `git_hash` verifies a file that has no SHA-256.
 //! - `redirect` follows redirects within the hub, and `listing` rewrites the API's responses.
@@ -23,6 +24,7 @@
 //!   `description` composes a commit's description from it.
 //! - `saved` lets a preheat or the setting `hold` use the responses that were saved for an outage.
 
+mod commit_grants;
 mod description;
 mod file_url;
 mod git_hash;
@@ -143,12 +145,15 @@ impl Adapter for HubRequest<'_> {
             let cached = self
                 .grants
                 .get(client_request.url(), &client_request.upstream_request);
+            let known = match cached {
+                _ if client_request.needs_revalidation() => None,
+                Some(file) if client_request.is_get() => Some(file),
+                _ => Box::pin(self.describe_by_listing()).await,
+            };
             // The inner `Err` of `head_file` is a response of the hub that describes no file.
-            let mut file = match cached {
-                Some(file) if client_request.is_get() && !client_request.needs_revalidation() => {
-                    file
-                }
-                _ => match self.head_file().await? {
+            let mut file = match known {
+                Some(file) => file,
+                None => match self.head_file().await? {
                     Ok(file) => file,
                     Err(upstream_response) => {
                         return Ok(self.forward_undescribed(upstream_response).await?.into());
@@ -161,6 +166,7 @@ impl Adapter for HubRequest<'_> {
                     return Ok(self.forward_refused().await?.into());
                 }
                 file.is_granted = true;
+                self.grant_commit(&file);
                 if let Some(hub_facts) = &self.hub_facts {
                     hub_facts.record_read_grant(&file);
                 }
@@ -179,12 +185,16 @@ impl Adapter for HubRequest<'_> {
             }
             if !client_request.headers().contains_key(RANGE) {
                 self.grants.use_up(&client_request.upstream_request, &file);
+                self.use_up_in_commit(&file);
             }
             if file.length < SWARM_FILE_BYTES_MIN || file.digest.is_none() {
                 return Ok(self.serve_and_save_file(client_request, file).await?.into());
             }
             let content = self.content(client_request, file.clone());
-            if let Some((hub_facts, task)) = self.hub_facts.as_ref().zip(content.task) {
+            // The task of a renamed repository's file does not follow from the requested name.
+            if let Some((hub_facts, task)) = self.hub_facts.as_ref().zip(content.task)
+                && hub_facts.is_renamed(&file)
+            {
                 hub_facts.record_task(&file, task);
             }
             Ok(content.into())
@@ -426,11 +436,11 @@ impl<'a> HubRequest<'a> {
             return Some(Ok(Reply::head(file.headers, file.length)));
         }
         let bytes = match body_location {
-            Some(FileBodyLocation::Empty) => Bytes::new(),
+            Some(FileBodyLocation::Memory(bytes)) => bytes,
             Some(FileBodyLocation::Document(saved)) => {
                 documents::read(self.services, &self.hub_facts.as_ref()?.repository, &saved).await?
             }
-            Some(FileBodyLocation::Task(_)) | None => {
+            Some(FileBodyLocation::Task(_) | FileBodyLocation::NamedByHash) | None => {
                 let mut content = self.content(client_request, file.clone());
                 // A task is recorded only after its bytes have been verified.
                 let outcome = if let Some(FileBodyLocation::Task(task)) = body_location {
@@ -541,9 +551,8 @@ impl<'a> HubRequest<'a> {
     }
 
     /// Serves a file below `SWARM_FILE_BYTES_MIN`, or one without a SHA-256. For an outage, it
-    /// saves the body of such a short file in the cache, and records the task name of a longer one
-    /// as a fact. That name depends on the client's credentials and the hub's redirect, so it
-    /// cannot be derived later.
+    /// saves the body of such a short file in the cache. The task of a longer one is recorded as a
+    /// fact, because a mirror's entity tag need not be git's hash.
     async fn serve_and_save_file(&self, client_request: &ClientRequest, file: HubFile) -> Outcome {
         let content = self.content(client_request, file.clone());
         let mut reply = self.open_verified(content, &file).await?;
@@ -646,6 +655,9 @@ impl<'a> HubRequest<'a> {
         let served_from = if client_request.is_get() && !is_api {
             let details = String::new();
             ServedFrom::Missed(MissReason::Unusual, details)
+        } else if url.path().contains("/xet-read-token/") {
+            let details = "the client reads from Xet's storage, as it must for a file above 50 GB";
+            ServedFrom::Missed(MissReason::Unsuited, details.to_owned())
         } else {
             ServedFrom::NotSwarmContent
         };
@@ -662,7 +674,7 @@ impl<'a> HubRequest<'a> {
         let is_known_in_cluster = |digest: &Digest| {
             let blobs = &self.services.blobs;
             let placeholder = name::all_versions_key(&client_request.upstream_request);
-            let task = self.task_for_digest(&file.url, *digest);
+            let task = task_for_digest(self.hub, &file.url, *digest);
             task.is_some_and(|task| blobs.choose_task_id(placeholder, task) == task)
         };
         file.digest = file
@@ -693,13 +705,16 @@ impl<'a> HubRequest<'a> {
             kind: ContentKind::HubFile,
             intent: client_request.read_intent(),
             task: match file.digest {
-                Some(digest) => self.task_for_digest(&file.url, digest),
-                None => name::for_version(
-                    &upstream_request,
-                    &FileHints::default(),
-                    &file.headers,
-                    length,
-                ),
+                Some(digest) => task_for_digest(self.hub, &file.url, digest),
+                None => {
+                    let hints = FileHints::default();
+                    let by_version =
+                        name::for_version(&upstream_request, &hints, &file.headers, length);
+                    let hub_facts = self.hub_facts.as_ref();
+                    let by_hash = hub_facts.and_then(|facts| facts.task_by_git_hash(&file));
+                    // Without `by_version`, the hub forbids sharing.
+                    by_version.map(|task| by_hash.unwrap_or(task))
+                }
             },
             upstream_request,
             digest: file.digest,
@@ -716,21 +731,21 @@ impl<'a> HubRequest<'a> {
             }),
         }
     }
+}
 
-    /// Returns the task for a file with this digest. The task is scoped to the repository, because
-    /// a repository's writers can claim any digest. A path with dot segments (`.` or `..`) has no
-    /// task, because its repository is unknown.
-    fn task_for_digest(&self, url: &Uri, digest: Digest) -> Option<TaskId> {
-        if has_dot_segments(url.path()) {
-            return None;
-        }
-        // For the task's name, each repository counts as an upstream of its own.
-        let mut scope = blake3::Hasher::new_derive_key(TASK_HASH_CONTEXT);
-        scope
-            .update(self.hub.url.to_string().as_bytes())
-            .update(file_url::repository(url.path()).as_bytes());
-        per_upstream_task(digest, &scope)
+/// Returns the task for a file with this digest. The task is scoped to the repository, because a
+/// repository's writers can claim any digest. A path with dot segments (`.` or `..`) has no task,
+/// because its repository is unknown.
+fn task_for_digest(hub: &Endpoint, url: &Uri, digest: Digest) -> Option<TaskId> {
+    if has_dot_segments(url.path()) {
+        return None;
     }
+    // For the task's name, each repository counts as an upstream of its own.
+    let mut scope = blake3::Hasher::new_derive_key(TASK_HASH_CONTEXT);
+    scope
+        .update(hub.url.to_string().as_bytes())
+        .update(file_url::repository(url.path()).as_bytes());
+    per_upstream_task(digest, &scope)
 }
 
 /// Returns whether a response has a JSON body.

@@ -147,6 +147,7 @@ async fn from_swarm(
     }
     // `client` identifies a client for which the agent may prefetch the image's other layers.
     let (is_file, client) = match &content.kind {
+        ContentKind::Blob { is_file: true, .. } => (true, None),
         ContentKind::Blob { client, .. } => (false, client.clone()),
         _ if length < SWARM_FILE_BYTES_MIN => return Err(MissReason::Small.into()),
         _ if requested.is_servable_by_agent() => (true, None),

@@ -157,6 +157,7 @@ pub fn upstream(config: &Config) -> UpstreamSettings {
         .chain(&config.trace_collector_url)
         .chain(endpoints.iter().map(|(_, settings)| &settings.url))
         .chain(&config.endpoints.s3)
+        .chain(config.hold.iter().flat_map(|entry| &entry.endpoint))
         .filter_map(|url| url.authority()?.as_str().parse().ok());
     hosts_allowed_local_addresses.extend(configured_hosts);
     hosts_allowed_local_addresses.extend(config.endpoints.s3_hosts.iter().cloned());

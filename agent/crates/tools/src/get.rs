@@ -9,15 +9,19 @@
 //!   `limit` throttles. Without the agent, `source` sends the requests to the upstream, and `trust`
 //!   decides how its certificate is verified.
 //! - `progress` shows the download, with the figures that `poll` gets from the agent.
-//! - `index` downloads the files in a web server's directory index, and `model` those of a model.
+//! - `index` downloads the files in a web server's directory index, and `folder` those that `model`,
+//!   `bucket` or `artifact` has listed. For the last two, `staged` makes them appear together.
 //! - [`dfget`] downloads a file for scripts that were written for `dfget`, the client of
 //!   Dragonfly v1.
 //!
 //! The command exchanges no pieces with peers itself. It uses the agent as a proxy and falls back
 //! to the upstream. A *bypass* here means that the command does not use the agent as its proxy.
 
+mod artifact;
+mod bucket;
 mod check;
 pub mod dfget;
+mod folder;
 mod headers;
 mod index;
 mod limit;
@@ -29,6 +33,7 @@ mod poll;
 mod progress;
 mod request;
 mod source;
+mod staged;
 #[cfg(test)]
 mod tests;
 mod transfer;
@@ -53,7 +58,7 @@ use darter_common::terminal;
 #[cfg(feature = "fuzzing")]
 pub use index::index_links;
 use limit::{GetLimits, RateShare};
-use options::{AgentChoice, GetArgs, GetOptions, SourceUrl};
+use options::{AgentChoice, GetArgs, GetOptions, GetSource, SourceUrl};
 use output::OutputPath;
 use progress::{ProgressReporter, TransferMeter};
 use source::DirectClient;
@@ -77,14 +82,23 @@ pub(crate) enum Interruption {
     StopSignal,
 }
 
+/// The request for one file.
+struct FileRequest {
+    url: Url,
+    /// The headers beyond those of every request.
+    headers: HeaderMap,
+    checksums: Vec<ExpectedChecksum>,
+    /// Names the download, so that a later invocation can resume its partial file.
+    resume_key: String,
+    /// The length that a bucket lists, if the file is its object.
+    object_bytes: Option<u64>,
+}
+
 /// The state shared by all files of one invocation.
 pub(crate) struct GetContext<'a> {
     options: &'a GetOptions,
     /// The headers of every request.
     headers: HeaderMap,
-    /// The expected hashes of the file that is downloaded next. For a model, they are set for each
-    /// file.
-    expected_checksums: Vec<ExpectedChecksum>,
     upstream: DirectClient,
     /// The agent's address, or the reason why it is not used.
     agent_address: Result<String, BypassReason>,
@@ -126,7 +140,6 @@ impl<'a> GetContext<'a> {
         Ok(Self {
             options,
             headers,
-            expected_checksums: options.expected_checksums(),
             upstream,
             agent_address,
             limits,
@@ -138,15 +151,27 @@ impl<'a> GetContext<'a> {
         self.agent_address = Err(BypassReason::Asked);
     }
 
+    /// Returns the request for a URL that the user has named.
+    fn request_for(&self, url: &Url) -> FileRequest {
+        FileRequest {
+            url: url.clone(),
+            headers: HeaderMap::new(),
+            checksums: self.options.expected_checksums(),
+            resume_key: self.options.resume_key(url),
+            object_bytes: None,
+        }
+    }
+
     /// Downloads one file.
     async fn fetch(
-        &mut self,
-        url: &Url,
+        &self,
+        request: &FileRequest,
         target: &OutputPath,
         meter: &TransferMeter,
         on_event: &(dyn Fn(&TransferEvent<'_>) + Sync),
     ) -> Result<FetchedFile, TransferError> {
-        let uri: Uri = url
+        let uri: Uri = request
+            .url
             .as_str()
             .parse()
             .map_err(|error: http::uri::InvalidUri| {
@@ -159,17 +184,19 @@ impl<'a> GetContext<'a> {
                     cause,
                 }
             })?;
+        let mut headers = self.headers.clone();
+        headers.extend(request.headers.clone());
         let transfer = Transfer {
             url: &uri,
-            headers: self.headers.clone(),
-            // This names the download, so that a later invocation can resume its partial file.
-            resume_key: self.options.resume_key(url),
+            headers,
+            resume_key: request.resume_key.clone(),
+            object_bytes: request.object_bytes,
             target,
             options: self.options,
-            expected_checksums: &self.expected_checksums,
+            expected_checksums: &request.checksums,
             agent: self.agent_address.as_deref().map_err(|bypass| *bypass),
             upstream: &self.upstream,
-            limits: &mut self.limits,
+            limits: &self.limits,
             meter,
             on_event,
         };
@@ -248,17 +275,28 @@ pub fn run(args: &GetArgs) -> LocalBoxFuture<'_, ExitCode> {
             source,
             options,
             recursive,
-            patterns: include_and_exclude,
+            patterns,
             quiet,
+            ..
         } = args;
-        let is_model = source.model.is_some();
-        let patterns = match include_and_exclude.patterns(is_model) {
+        let patterns = match check_options(args).and_then(|has_files| patterns.patterns(has_files))
+        {
             Ok(patterns) => patterns,
             Err(error) => return terminal::fail(&error),
         };
         for line in tls_option_warnings(options) {
             terminal::print_to_stderr(line);
         }
+        let display_mode = DisplayMode::choose(*quiet);
+        let source = match source {
+            GetSource::Url(source) => source,
+            GetSource::Bucket(name) => {
+                return bucket::run(args, name, patterns, display_mode).await;
+            }
+            GetSource::Artifact(name) => {
+                return artifact::run(args, name, &patterns, display_mode).await;
+            }
+        };
         // A model comes from the hub that the agent uses, unless the user has named another hub in
         // `HF_ENDPOINT`.
         let source = match source.with_agent_hub_as_default(&options.agent).await {
@@ -270,7 +308,6 @@ pub fn run(args: &GetArgs) -> LocalBoxFuture<'_, ExitCode> {
             Ok(context) => context,
             Err(error) => return terminal::fail(&format!("{error:#}")),
         };
-        let display_mode = DisplayMode::choose(*quiet);
         match &source.model {
             // This downloads a whole model, or several of its files. If the user may mean just one
             // file, as in `hf://org/model/config.json`, `run_single` below tries that first.
@@ -285,9 +322,19 @@ pub fn run(args: &GetArgs) -> LocalBoxFuture<'_, ExitCode> {
     })
 }
 
+/// Fails if an option does not suit the source. Returns whether the source has files to select.
+fn check_options(args: &GetArgs) -> Result<bool, String> {
+    let source = &args.source;
+    args.bucket.check(matches!(source, GetSource::Bucket(_)))?;
+    if args.plain_http && !matches!(source, GetSource::Artifact(_)) {
+        return Err("--plain-http is for oci://".to_owned());
+    }
+    Ok(!matches!(source, GetSource::Url(url) if url.model.is_none()))
+}
+
 /// Downloads one file, and prints the result.
 async fn run_single(
-    mut context: GetContext<'_>,
+    context: GetContext<'_>,
     source: &SourceUrl,
     display_mode: DisplayMode,
 ) -> ExitCode {
@@ -299,7 +346,7 @@ async fn run_single(
     };
     let timeout = context.options.timeout;
     let meter = TransferMeter::default();
-    let download = fetch_with_progress(&mut context, url, &target, display_mode, &meter);
+    let download = fetch_with_progress(&context, url, &target, display_mode, &meter);
     let outcome = run_interruptibly(download, timeout).await;
     // If the hub has no such file, the path after the model's name may be that of a folder in the
     // model's repository.
@@ -362,25 +409,28 @@ fn output_path(output: Option<&Path>, url: &Url) -> anyhow::Result<OutputPath> {
     Ok(OutputPath::new(&path)?)
 }
 
-/// Downloads one file with a progress display, and returns its `result_line`.
+/// Downloads one file with a progress display, and returns the line with its result.
 async fn fetch_with_progress(
-    context: &mut GetContext<'_>,
+    context: &GetContext<'_>,
     url: &Url,
     target: &OutputPath,
     display_mode: DisplayMode,
     meter: &TransferMeter,
 ) -> Result<String, TransferError> {
     let progress = ProgressReporter::new(display_mode, meter);
-    let download = fetch_and_describe(context, url, target, &progress);
-    progress.draw_during(download).await
+    let request = context.request_for(url);
+    let download = fetch_and_describe(context, &request, target, &progress, meter);
+    let description = progress.draw_during(download).await?;
+    Ok(format!("{}: {description}", target.path().display()))
 }
 
-/// Downloads one file, prints the events on the way, and returns its `result_line`.
+/// Downloads one file, prints the events on the way, and describes the result.
 async fn fetch_and_describe(
-    context: &mut GetContext<'_>,
-    url: &Url,
+    context: &GetContext<'_>,
+    request: &FileRequest,
     target: &OutputPath,
     progress: &ProgressReporter<'_>,
+    meter: &TransferMeter,
 ) -> Result<String, TransferError> {
     let started = Instant::now();
     let may_fall_back = !context.options.notbs;
@@ -389,9 +439,8 @@ async fn fetch_and_describe(
             progress.println(&line);
         }
     };
-    let meter = progress.meter();
-    let fetched = context.fetch(url, target, meter, &on_event).await?;
-    Ok(result_line(target, fetched, started, meter))
+    let fetched = context.fetch(request, target, meter, &on_event).await?;
+    Ok(describe_download(fetched, started, meter))
 }
 
 /// Returns the message for an event, if it has one. An unreachable agent is not reported, because
@@ -412,13 +461,8 @@ fn event_message(event: &TransferEvent<'_>, may_fall_back: bool) -> Option<Strin
     })
 }
 
-/// Describes a finished download: its path, size and duration, and where its bytes came from.
-fn result_line(
-    target: &OutputPath,
-    fetched: FetchedFile,
-    started: Instant,
-    meter: &TransferMeter,
-) -> String {
+/// Describes a finished download: its size and duration, and where its bytes came from.
+fn describe_download(fetched: FetchedFile, started: Instant, meter: &TransferMeter) -> String {
     let percent_from_peers = meter
         .last_report()
         .and_then(progress::AgentPullReport::peer_percent);
@@ -436,10 +480,9 @@ fn result_line(
         (None | Some(BypassReason::Endpoint), _) => "through the agent".to_owned(),
         (Some(_), _) => "from the source".to_owned(),
     };
-    let path = target.path().display();
     let size = format_size(fetched.bytes);
     let seconds = started.elapsed().as_secs_f64();
-    format!("{path}: {size} in {seconds:.1} s, {origin}")
+    format!("{size} in {seconds:.1} s, {origin}")
 }
 
 /// Appends to an error message the number of bytes after which the same command would resume.

@@ -14,6 +14,7 @@ pub mod admin_client;
 pub mod advice;
 pub mod atomic_file;
 pub mod client;
+pub mod docker_credentials;
 pub mod get;
 pub mod keys;
 pub mod progress;

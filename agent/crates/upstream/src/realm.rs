@@ -45,6 +45,33 @@ impl RealmCredentials<'_> {
 }
 
 impl Upstream {
+    /// Returns the `Authorization` that answers a registry's `challenge` to a request for `url` in
+    /// `repository`. Returns `None` if the token service refuses `password`, or one is missing.
+    ///
+    /// # Errors
+    /// If the token service does not answer.
+    pub async fn answer_challenge(
+        &self,
+        url: &Uri,
+        repository: &str,
+        challenge: &HeaderMap,
+        password: Option<HeaderValue>,
+    ) -> Result<Option<HeaderValue>, UpstreamError> {
+        let Some(realm) = token::url_for_pull(challenge, repository) else {
+            return Ok(password);
+        };
+        let password = password.map(Secret::new);
+        let credentials = RealmCredentials {
+            password: password.as_ref(),
+            may_be_refresh_token: true,
+            headers: HeaderMap::new(),
+            certificate: None,
+        };
+        let registry = self.target(url)?;
+        let token = self.request_token(&registry, &realm, credentials).await?;
+        Ok(token.map(|token| token.expose().clone()))
+    }
+
     /// Requests a token from `realm`. Returns the value of an `Authorization` header with that
     /// token, or `None` if the token service refuses.
     pub(crate) async fn request_token(

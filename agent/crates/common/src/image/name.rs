@@ -58,6 +58,16 @@ impl ImageReference {
         Self::parse(Some(registry), rest)
     }
 
+    /// Parses an artifact's name, such as `oci://registry.example.org/team/model:1`.
+    ///
+    /// # Errors
+    /// Returns a message for the user.
+    pub fn parse_artifact(text: &str) -> Result<Self, &'static str> {
+        let name = text.strip_prefix(super::ARTIFACT_SCHEME);
+        name.and_then(|name| Self::parse_qualified(name).ok())
+            .ok_or("expected an artifact's name, such as oci://registry.example.org/team/model:1")
+    }
+
     /// Parses `rest`, the part of a name after its registry.
     fn parse(registry: Option<&str>, rest: &str) -> Result<Self, NameError> {
         // The digest is split off first, because it contains a colon too.

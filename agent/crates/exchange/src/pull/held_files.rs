@@ -6,10 +6,12 @@ use std::sync::Arc;
 
 use darter_store::{FileLocation, StoreError};
 use darter_tracker::TaskId;
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 
 use super::error::PullError;
 use super::parts::{parts_of, whole_or_part_tasks};
 use super::pulls::Pulls;
+use super::request::BlobStream;
 
 /// A downloaded blob or file, and the file outside the cache that has its bytes.
 #[derive(Clone, Copy, Debug)]
@@ -36,6 +38,17 @@ impl Pulls {
             parts.push(part);
         }
         Some(parts)
+    }
+
+    /// Reads a download that a member serves from a file, without contacting an upstream.
+    pub fn read_held_by_peers(self: &Arc<Self>, task: TaskId, length: u64) -> BlobStream {
+        let pulls = self.clone();
+        let open = move |(task, length): (TaskId, u64)| {
+            let pulls = pulls.clone();
+            async move { pulls.open_from_peers(task, length, 0..length).await }
+        };
+        let tasks = whole_or_part_tasks(task, length, self.built_in_limits());
+        stream::iter(tasks).then(open).try_flatten().boxed()
     }
 
     /// Returns whether all of a download is served from a file outside the cache.

@@ -88,6 +88,8 @@ struct ListedEntry {
     #[serde(alias = "rfilename")]
     path: String,
     size: Option<u64>,
+    #[serde(alias = "blobId")]
+    oid: Option<String>,
     lfs: Option<LfsObject>,
 }
 
@@ -267,6 +269,9 @@ impl<Api: HubApi> HubRepository<'_, Api> {
         entry: ListedEntry,
     ) -> Result<RevisionFile, RevisionError> {
         let url = self.model.file_url(self.hub, Some(revision), &entry.path);
+        // The ID of a file in LFS is that of its pointer, and some mirrors list the commit.
+        let is_git_hash = |oid: &String| entry.lfs.is_none() && oid.len() == 40 && oid != revision;
+        let tag = entry.oid.filter(is_git_hash);
         let sha256 = entry.lfs.and_then(|lfs| lfs.sha256.or(lfs.oid));
         // For a gated model, the hub shows asterisks in place of the SHA-256 to a user without
         // access, and later refuses the download.
@@ -279,10 +284,10 @@ impl<Api: HubApi> HubRepository<'_, Api> {
             });
         };
         Ok(RevisionFile {
-            url: url.ok_or(RevisionError::InvalidUrl)?,
-            path: entry.path,
             size: entry.size,
             digest,
+            tag,
+            ..RevisionFile::new(entry.path, url.ok_or(RevisionError::InvalidUrl)?)
         })
     }
 }

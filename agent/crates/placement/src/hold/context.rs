@@ -6,7 +6,9 @@ use std::sync::Arc;
 use darter_common::lock::lock;
 use darter_common::table::LruTable;
 use darter_config::hold::{HoldEntry, HoldSource};
+use darter_exchange::questions::MemberClient;
 use darter_proxy::fetch::{Credentials, Fetch, FileIdentity, PlatformFilter, Source};
+use darter_sources::bucket::{BucketAccess, BucketSource};
 use tokio::sync::{Mutex, OwnedMutexGuard};
 use tokio::time::Instant;
 use tokio_util::task::TaskTracker;
@@ -15,7 +17,7 @@ use super::credentials::EntryCredentials;
 use super::disk::FolderDisk;
 use super::status::HoldStatus;
 use crate::error::{DiskError, OrderError};
-use crate::order::{Destination, Lifetime, Nodes, Order, UNPACK_WAIT};
+use crate::order::{Destination, Lifetime, Nodes, Order, UNPACK_WAIT, manifest_url};
 use crate::queue::Queue;
 use crate::reconciler::Reconciler;
 
@@ -86,15 +88,30 @@ impl HoldContext {
         lock.lock_owned().await
     }
 
+    /// Returns the client for other members, or `None` for an agent without a secret.
+    pub(super) fn members(&self) -> Option<&MemberClient> {
+        Some(&self.reconciler.commander.as_ref()?.members)
+    }
+
     /// Returns the order of an entry that selects this node.
     pub(super) fn order(&self, entry: &HoldEntry) -> Result<Order, OrderError> {
+        let fetcher = self.reconciler.proxy.fetcher();
         let source = match entry.parsed_source()? {
-            HoldSource::Image(image) => {
-                let url = image.full_name().manifest_url().parse();
-                let url = url.map_err(|_| "source: is not a valid image".to_owned())?;
-                let url = self.reconciler.proxy.fetcher().with_mirror_scheme(url);
-                Source::Image(url, PlatformFilter::of_this_node())
+            HoldSource::Image(name) => Source::Image(
+                manifest_url(fetcher, &name)?,
+                PlatformFilter::of_this_node(),
+            ),
+            HoldSource::Artifact(name) => {
+                Source::Artifact(manifest_url(fetcher, &name)?, entry.patterns.clone())
             }
+            HoldSource::Bucket(name) => Source::Bucket(BucketSource {
+                name,
+                patterns: entry.patterns.clone(),
+                access: BucketAccess {
+                    endpoint: entry.endpoint.clone(),
+                    metadata_service: entry.metadata_service,
+                },
+            }),
             HoldSource::Model(model) => Source::Model(model, entry.patterns.clone()),
             HoldSource::File(url) => Source::File(url, FileIdentity::default()),
         };
@@ -115,24 +132,33 @@ impl HoldContext {
         })
     }
 
-    /// Asks an entry's source for its current version, and returns the fetch that has succeeded.
-    ///
-    /// Each call reads the entry's `login_file` again. For an image, that may be a pull Secret with
-    /// several passwords. Like the kubelet, this tries each until one works.
-    pub(super) async fn sign_in(
+    /// Reads an entry's `login_file` again. A pull Secret may have several passwords.
+    pub(super) async fn credentials(
         &self,
         entry: &HoldEntry,
-        source: &Source,
-        known_item: Option<&str>,
-    ) -> Result<(Fetch, Option<String>), OrderError> {
-        let candidates = match &entry.login_file {
+    ) -> Result<Vec<Credentials>, OrderError> {
+        let source = entry.parsed_source()?;
+        let mut candidates = match &entry.login_file {
             Some(file) => {
-                let parsed = entry.parsed_source()?;
-                let read = self.credentials.read(file, &parsed).await;
+                let read = self.credentials.read(file, &source).await;
                 read.map_err(OrderError::Login)?
             }
             None => vec![Credentials::default()],
         };
+        if let (HoldSource::Bucket(name), [only]) = (source, &mut candidates[..]) {
+            only.bucket = only.bucket.clone().or_environment(name.cloud);
+        }
+        Ok(candidates)
+    }
+
+    /// Asks a source for its current version, and returns the fetch that has succeeded. Like the
+    /// kubelet, this tries each of `candidates` until one works.
+    pub(super) async fn sign_in(
+        &self,
+        candidates: Vec<Credentials>,
+        source: &Source,
+        known_item: Option<&str>,
+    ) -> Result<(Fetch, Option<String>), OrderError> {
         let mut failures = Vec::new();
         for credentials in candidates {
             let fetcher = self.reconciler.proxy.fetcher().clone();

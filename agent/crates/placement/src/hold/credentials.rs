@@ -1,6 +1,7 @@
 //! Reads the credentials of an entry of `hold`, from its file or from a Kubernetes Secret. `hold`
 //! is the configuration's list of images, models and files that nodes must always have.
 
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, Read as _};
 use std::path::{Path, PathBuf};
@@ -11,6 +12,7 @@ use darter_config::hold::{ENTRIES_MAX, HoldSource};
 use darter_discovery::kubernetes;
 use darter_kubelet::{PullSecretError, pull_secret_passwords};
 use darter_proxy::fetch::Credentials;
+use darter_sources::bucket::BucketLogin;
 use http::header::AUTHORIZATION;
 use http::{HeaderMap, HeaderValue};
 use tokio::task::spawn_blocking;
@@ -31,6 +33,9 @@ const PULL_SECRET_KEY: &str = ".dockerconfigjson";
 
 /// The key of a pull Secret of the older type `kubernetes.io/dockercfg`.
 const LEGACY_PULL_SECRET_KEY: &str = ".dockercfg";
+
+/// The chart's default KEY for a bucket, whose Secret has a key for each variable.
+const ALL_KEYS: &str = "*";
 
 /// The credentials of all entries.
 #[derive(Default)]
@@ -55,6 +60,12 @@ impl EntryCredentials {
                 return Err("it is longer than 1 MiB".to_owned());
             }
             let text = str::from_utf8(&bytes).map_err(|_| "it is not text")?;
+            if let HoldSource::Bucket(name) = source {
+                return Ok(vec![Credentials {
+                    bucket: BucketLogin::parse(name.cloud, text)?,
+                    ..Credentials::default()
+                }]);
+            }
             let to_credentials = |value: String| {
                 let value = HeaderValue::try_from(value).map_err(|_| "it is not a valid header")?;
                 Ok(HeaderMap::from_iter([(AUTHORIZATION, value)]).into())
@@ -87,10 +98,8 @@ impl EntryCredentials {
     /// `file`. The cached value is dropped if the Secret or its key is gone, or if the agent may
     /// not read the Secret.
     async fn read_secret(&self, file: &Path, name: &str, key: &str) -> Result<Vec<u8>, String> {
-        let mut response = kubernetes::secret_value(name, key).await;
-        if key == PULL_SECRET_KEY && matches!(response, Ok(None)) {
-            response = kubernetes::secret_value(name, LEGACY_PULL_SECRET_KEY).await;
-        }
+        let response = kubernetes::secret_values(name).await;
+        let response = response.map(|values| select_value(values, key));
         let mut cached = self.cached_secrets.lock();
         let reason = match response {
             Ok(Some(value)) => {
@@ -106,6 +115,20 @@ impl EntryCredentials {
         };
         cached.pop(file);
         Err(reason)
+    }
+}
+
+/// Returns the value of `key`. For `ALL_KEYS`, that is a JSON object of all values.
+fn select_value(mut values: BTreeMap<String, Vec<u8>>, key: &str) -> Option<Vec<u8>> {
+    match key {
+        ALL_KEYS => {
+            let as_text = |(key, value)| Some((key, String::from_utf8(value).ok()?));
+            serde_json::to_vec(&BTreeMap::from_iter(values.into_iter().filter_map(as_text))).ok()
+        }
+        PULL_SECRET_KEY => values
+            .remove(key)
+            .or_else(|| values.remove(LEGACY_PULL_SECRET_KEY)),
+        _ => values.remove(key),
     }
 }
 
@@ -131,7 +154,7 @@ fn secret_name_and_key(file: &Path) -> Option<(&str, &str)> {
 /// Converts a token, `USER:PASSWORD` or a pull Secret into `Authorization` headers.
 fn parse_credentials(text: &str, source: &HoldSource) -> Result<Vec<String>, String> {
     match (text.split_once(':'), source) {
-        (_, HoldSource::Image(image)) if text.starts_with('{') => {
+        (_, HoldSource::Image(image) | HoldSource::Artifact(image)) if text.starts_with('{') => {
             let name = image.full_name();
             match pull_secret_passwords(text, name.qualified_repository()) {
                 Ok(headers) => {

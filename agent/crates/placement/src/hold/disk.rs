@@ -14,6 +14,7 @@
 //! .darter/entries/NAME/reserve         reserves disk space for the files not yet staged
 //! .darter/entries/NAME/next            a temporary name for atomic renames
 //! .darter/entries/NAME/revisions/REV/  one revision of the folder
+//! .darter/entries/NAME/records/REV/    the record of an old revision, for a rollback
 //! .darter/entries/NAME/retired/REV     marks REV as replaced, and has the kernel's boot ID
 //! .darter/entries/NAME/retention       the entry's settings for its old revisions
 //! .darter/entries/NAME/removed         marks an entry that this node no longer holds
@@ -33,6 +34,7 @@
 //! deletes old revisions. The boot ID tells `retention` whether the node has rebooted since a
 //! revision was replaced, in which case no pod can still have that revision mounted.
 
+mod old_records;
 mod progress;
 pub(super) mod retention;
 
@@ -396,8 +398,12 @@ impl FolderDisk {
 
     /// Returns whether `hash` is the one that the file had when it was written.
     pub(super) fn has_hash(&self, key: &str, hash: &blake3::Hash) -> bool {
+        self.saved_hash(key).as_ref() == Some(hash.as_bytes())
+    }
+
+    pub(super) fn saved_hash(&self, key: &str) -> Option<[u8; 32]> {
         let saved = fs::read(self.stored_file_path(key).with_extension(HASH_EXTENSION));
-        saved.is_ok_and(|saved| saved == hash.as_bytes())
+        saved.ok()?.try_into().ok()
     }
 
     /// Removes a damaged file from `.darter/files`, so that it is fetched again. A revision that
@@ -435,6 +441,7 @@ impl FolderDisk {
     /// Makes the staged `files` the entry's current revision, with an atomic rename.
     pub(super) fn publish(&self, name: &str, files: &[PlacedFile]) -> Result<(), DiskError> {
         let _revisions = lock(&self.revisions_lock);
+        self.keep_record_of_current_revision(name);
         // The revision's ID (REV) includes the inodes, so a file that was fetched again after
         // damage gives a new revision.
         let mut hasher = blake3::Hasher::new();
@@ -534,6 +541,7 @@ impl FolderDisk {
 
     /// Removes the link to the current revision, so that no new pod gets it.
     pub(super) fn unlink_current_revision(&self, name: &str) -> io::Result<()> {
+        self.keep_record_of_current_revision(name);
         match self.current_revision_path(name) {
             Ok(Some(_)) => fs::remove_file(self.root.join(name)),
             _ => Ok(()),

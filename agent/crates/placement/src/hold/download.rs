@@ -8,76 +8,39 @@
 //!
 //! A model's file is *small* if it is too short to be pulled through the swarm
 //! (`HubDocuments::is_too_short_for_swarm`). For outages, the proxy saves such a file as a
-//! *document*, whose task is derived from the file's SHA-256.
+//! *document*, whose task is derived from the file's hash.
 
 use std::collections::BTreeMap;
-use std::fs::File;
-use std::os::unix::fs::FileExt as _;
 
 use bytes::Bytes;
 use darter_common::hash::DigestHasher;
 use darter_common::url::redact;
-use darter_exchange::pull::HeldDownload;
 use darter_metrics::MissReason;
-use darter_proxy::fetch::{Destination, Fetch, Item, ItemBody};
+use darter_proxy::fetch::{Destination, Fetch, FetchError, Item, ItemBody, Source};
 use darter_proxy::{HubDocuments, ServedFrom};
 use darter_tracker::TaskId;
+use futures_util::StreamExt as _;
 use http::Uri;
 
-use super::context::HoldContext;
-use super::record::{HoldRecord, hex_digits};
+use super::record::HoldRecord;
+use super::staging::{HashCheck, Staging, start_serving_from_file, temporary_key};
 use crate::error::OrderError;
-use crate::progress::Progress;
-use crate::reconciler::Attempt;
-use crate::sink::PlacedFile;
-
-/// The bytes that are collected for one write to the disk.
-const WRITE_BYTES: usize = 2 << 20;
+use crate::sink::{PlacedFile, hex_digits};
 
 /// The download of one revision's files.
 pub(super) struct Download<'a> {
-    pub(super) context: &'a HoldContext,
-    pub(super) entry_name: &'a str,
-    fetch: &'a Fetch,
-    progress: &'a Progress,
+    pub(super) staging: Staging<'a>,
+    pub(super) fetch: &'a Fetch,
     /// The files of the entry's previous revision, by their paths.
     previous_files: BTreeMap<&'a str, &'a PlacedFile>,
-    /// The keys of the complete files of all held folders, by the BLAKE3 hashes of their contents.
-    pub(super) keys_by_hash: BTreeMap<Vec<u8>, String>,
-}
-
-/// Whether a file must still be compared with the hash that is saved beside it, before the swarm
-/// may serve the file.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum HashCheck {
-    Needed,
-    /// The file has been hashed just now, while it was written.
-    Done,
-}
-
-/// A file that is being written.
-struct FileWriter {
-    file: File,
-    written_bytes: u64,
-    /// The disk space that `stage` has allocated for the file.
-    allocated_bytes: u64,
-    /// Computes the hash that is saved beside the file, to detect damage later.
-    blake3: blake3::Hasher,
-    /// Computes the file's SHA-256 where it is needed. A small file's task is derived from it. A
-    /// file with a listed digest but no task is compared with that digest here, because the proxy
-    /// does not check such a file.
-    sha256: Option<DigestHasher>,
-    /// Whether the swarm may serve bytes from this file before it has its final key.
-    is_served_while_written: bool,
 }
 
 impl<'a> Download<'a> {
     /// The files of `previous` are reused if it is of the same model or URL as `next`, the revision
     /// that is being fetched.
     pub(super) fn new(
-        context: &'a HoldContext,
-        entry_name: &'a str,
-        attempt: &Attempt<'a>,
+        staging: Staging<'a>,
+        fetch: &'a Fetch,
         previous: &'a HoldRecord,
         next: &HoldRecord,
     ) -> Self {
@@ -86,23 +49,10 @@ impl<'a> Download<'a> {
             .iter()
             .filter(|_| previous.content_id == next.content_id);
         Self {
-            context,
-            entry_name,
-            fetch: attempt.fetch,
-            progress: attempt.progress,
+            staging,
+            fetch,
             previous_files: files.map(|file| (file.path.as_str(), file)).collect(),
-            keys_by_hash: BTreeMap::new(),
         }
-    }
-
-    /// Stages a stored file if it is complete, and returns whether it is.
-    pub(super) async fn reuse(&self, file: &PlacedFile) -> Result<bool, OrderError> {
-        let entry_name = self.entry_name.to_owned();
-        let file = file.clone();
-        let staged = self.context.run_disk_work(move |disk| {
-            Ok(disk.stage_if_complete(&entry_name, &file.path, &file.key)?)
-        });
-        Ok(staged.await?)
     }
 
     /// Downloads a file and stages it. The request is sent even if another entry has the file, so
@@ -116,7 +66,7 @@ impl<'a> Download<'a> {
         let body = self.fetch.open(listed, Destination::Folder).await?;
         let mut held_file = self.describe(listed, &body)?;
         if listed.size.is_none() {
-            self.progress.add_total(held_file.length);
+            self.staging.progress.add_total(held_file.length);
         }
         // A response with neither a task nor the length that the hub lists may be a gateway's HTML
         // page that asks for a password. It does not show that this entry may have the file, so the
@@ -125,14 +75,15 @@ impl<'a> Download<'a> {
         let is_access_proven = held_file.task.is_some() || has_listed_length;
         // The proxy saves a small file for outages only if all of it is read. So a small file is
         // downloaded even if this node has stored it already.
+        let is_of_hub = matches!(self.fetch.source(), Source::Model(..));
         let is_small = listed
             .size
             .is_some_and(HubDocuments::is_too_short_for_swarm);
         let known_key = key_from_digest_or_task(&listed.url, &held_file).filter(|_| !is_small);
         let key = known_key.clone().filter(|_| is_access_proven);
-        // A random key is temporary, until `finish` gives the file its final one.
-        held_file.key = key.unwrap_or_else(|| format!("{:x}", rand::random::<u128>()));
+        held_file.key = key.unwrap_or_else(temporary_key);
         let _file_lock = self
+            .staging
             .context
             .lock_file(known_key.as_ref().unwrap_or(&held_file.key))
             .await;
@@ -141,42 +92,61 @@ impl<'a> Download<'a> {
             .find_unchanged(&held_file)
             .filter(|_| is_access_proven && !is_small);
         let file_to_write = match reusable {
-            Some(previous) if self.reuse(previous).await? => {
+            Some(previous) if self.staging.reuse(previous).await? => {
                 held_file.key.clone_from(&previous.key);
                 None
             }
-            _ => self.stage(&held_file).await?,
+            _ => self.staging.stage(&held_file).await?,
         };
         let Some(file) = file_to_write else {
             // The node has the complete file already.
             drop(body);
-            self.progress.add_received(held_file.length);
-            start_serving_from_file(self.context, &held_file, HashCheck::Needed).await?;
+            self.staging.progress.add_present(held_file.length);
+            start_serving_from_file(self.staging.context, &held_file, HashCheck::Needed).await?;
             return Ok(held_file);
         };
-        // A hub's file without a digest has a different task in each commit, even if it is
-        // unchanged. So its key is the hash of its contents, and is not derived from its task. A
-        // file without a listed size is assumed to be an entry's single URL, which has no commits.
-        let is_task_stable = listed.digest.is_some() || listed.size.is_none();
-        let needs_digest = is_small || listed.digest.is_some() && held_file.task.is_none();
-        let task = held_file.task.filter(|_| is_task_stable);
-        let writer = FileWriter {
-            file,
-            is_served_while_written: task.is_some(),
-            written_bytes: 0,
-            allocated_bytes: held_file.length,
-            blake3: blake3::Hasher::new(),
-            sha256: needs_digest.then(DigestHasher::sha256),
+        // A hub's file without a digest may have a different task in each commit, even if it is
+        // unchanged. So its key is the hash of its contents, and is not derived from its task.
+        let is_task_stable = !is_small && (listed.digest.is_some() || !is_of_hub);
+        // The proxy does not check the digest of a file without a task.
+        let needs_digest = listed.digest.is_some() && held_file.task.is_none();
+        let mut sha256 = needs_digest.then(DigestHasher::sha256);
+        let mut small_file = Vec::new();
+        let mut length = 0;
+        let check_chunk = |chunk: Result<Bytes, FetchError>| {
+            let chunk = chunk?;
+            length += chunk.len() as u64;
+            // A response without a length must not fill the disk.
+            if listed.size.is_some_and(|size| length > size) {
+                listed.verify(Some(length), None)?;
+            }
+            if let Some(sha256) = &mut sha256 {
+                sha256.update(&chunk);
+            }
+            if is_small {
+                small_file.extend_from_slice(&chunk);
+            }
+            Ok(chunk)
         };
-        let mut writer = self.write(body, listed, &held_file, task, writer).await?;
-        let digest = writer.sha256.take().map(DigestHasher::finish);
-        listed.verify(Some(writer.written_bytes), digest)?;
-        held_file.length = writer.written_bytes;
-        if is_small && let Some((small_files, digest)) = small_files.zip(digest) {
-            held_file.task = small_files.task(digest, held_file.length);
+        let chunks = body.into_chunks().map(check_chunk);
+        let task = held_file.task.filter(|_| is_task_stable);
+        let written = self.staging.write(chunks, &held_file, task, file).await?;
+        listed.verify(Some(length), sha256.map(DigestHasher::finish))?;
+        held_file.length = length;
+        if let Some(small_files) = small_files.filter(|_| is_small) {
+            held_file.task = small_files.task_of_small_file(listed, &small_file);
         }
-        self.finish(held_file, writer, known_key.filter(|_| is_task_stable))
-            .await
+        let known_key = known_key.filter(|_| is_task_stable);
+        self.staging.finish(held_file, written, known_key).await
+    }
+
+    /// Returns the previous revision's file if the listing shows that it is unchanged. A file that
+    /// should have a task and has none is requested again, so that peers can get it.
+    pub(super) fn unchanged_file(&self, listed: &Item) -> Option<&'a PlacedFile> {
+        let previous = *self.previous_files.get(listed.path.as_str())?;
+        let is_shared =
+            previous.task.is_some() || HubDocuments::is_too_short_for_swarm(previous.length);
+        (is_shared && previous.is_listed_as(listed)).then_some(previous)
     }
 
     /// Returns whether the entry's previous revision has exactly the paths and keys of `files`.
@@ -228,7 +198,8 @@ impl<'a> Download<'a> {
             length: body.length.or(listed.size).unwrap_or(0),
             sha256: listed.digest.map(hex_digits),
             task: task.filter(is_usable),
-            has_version,
+            has_version: has_version || listed.tag.is_some(),
+            tag: listed.tag.clone(),
         })
     }
 
@@ -239,130 +210,6 @@ impl<'a> Download<'a> {
         let has_same_digest = file.sha256.is_some() && file.sha256 == previous.sha256;
         let has_same_task = file.task.is_some() && file.task == previous.task;
         (has_same_digest || has_same_task).then_some(previous)
-    }
-
-    /// Makes a written file durable under its final key, and lets the swarm serve it. If the node
-    /// has a file with the same bytes already, the new file is deleted, and the revision uses the
-    /// existing one and its key, even if other credentials have fetched it. Otherwise the final key
-    /// is `known_key`, or without one the hash of the contents.
-    async fn finish(
-        &self,
-        mut held_file: PlacedFile,
-        writer: FileWriter,
-        known_key: Option<String>,
-    ) -> Result<PlacedFile, OrderError> {
-        let hash = writer.blake3.finalize();
-        let duplicate_key = self.keys_by_hash.get(hash.as_bytes().as_slice()).cloned();
-        let key = duplicate_key
-            .or(known_key)
-            .unwrap_or_else(|| hash.to_string());
-        let old_key = std::mem::replace(&mut held_file.key, key);
-        let entry_name = self.entry_name.to_owned();
-        let renamed = held_file.clone();
-        let pulls = self.context.reconciler.pulls.clone();
-        let finished = self.context.run_disk_work(move |disk| {
-            disk.sync_and_mark_complete(&old_key, &writer.file, renamed.length, &hash)?;
-            // The swarm may be serving the file from the path of its old key, which the rename
-            // removes.
-            if let Some(task) = renamed
-                .task
-                .filter(|_| old_key != renamed.key && writer.is_served_while_written)
-            {
-                pulls.stop_serving_from_file(task, renamed.length);
-            }
-            disk.assign_final_key(&entry_name, &renamed.path, &old_key, &renamed.key)
-        });
-        finished.await?;
-        start_serving_from_file(self.context, &held_file, HashCheck::Done).await?;
-        Ok(held_file)
-    }
-
-    /// Stages a file. Returns it opened for writing, or `None` if it is complete already.
-    async fn stage(&self, held_file: &PlacedFile) -> Result<Option<File>, OrderError> {
-        let entry_name = self.entry_name.to_owned();
-        let held_file = held_file.clone();
-        let staged = self.context.run_disk_work(move |disk| {
-            disk.stage(
-                &entry_name,
-                &held_file.path,
-                &held_file.key,
-                held_file.length,
-            )
-        });
-        Ok(staged.await?)
-    }
-
-    /// Writes a body to its file. The cache drops its copy of `task` as soon as the file is written
-    /// to its end. If the file is shared in parts, the cache drops each part as soon as that part
-    /// is written.
-    async fn write(
-        &self,
-        mut body: ItemBody,
-        listed: &Item,
-        held_file: &PlacedFile,
-        task: Option<TaskId>,
-        mut writer: FileWriter,
-    ) -> Result<FileWriter, OrderError> {
-        let path = self.context.disk.stored_file_path(&held_file.key);
-        loop {
-            let mut chunks: Vec<Bytes> = Vec::new();
-            let mut collected_bytes = 0;
-            let previously_written_bytes = writer.written_bytes;
-            while collected_bytes < WRITE_BYTES
-                && let Some(chunk) = body.next_chunk().await?
-            {
-                self.progress.add_received(chunk.len() as u64);
-                collected_bytes += chunk.len();
-                chunks.push(chunk);
-            }
-            if collected_bytes == 0 {
-                return Ok(writer);
-            }
-            let end = previously_written_bytes + collected_bytes as u64;
-            // A response without a length must not fill the disk, so `verify` fails it as soon as
-            // it exceeds the listed size.
-            if listed.size.is_some_and(|size| end > size) {
-                let unknown_digest = None;
-                listed.verify(Some(end), unknown_digest)?;
-            }
-            writer = self
-                .context
-                .run_disk_work(move |disk| {
-                    if end > writer.allocated_bytes {
-                        disk.ensure_free_space(collected_bytes as u64)?;
-                    }
-                    chunks.iter().try_for_each(|chunk| writer.append(chunk))?;
-                    Ok(writer)
-                })
-                .await?;
-            if let Some(task) = task {
-                let file = HeldDownload {
-                    task,
-                    length: held_file.length,
-                    path: &path,
-                };
-                let pulls = &self.context.reconciler.pulls;
-                pulls
-                    .replace_cached_copies_with_file(
-                        file,
-                        previously_written_bytes,
-                        writer.written_bytes,
-                    )
-                    .await?;
-            }
-        }
-    }
-}
-
-impl FileWriter {
-    fn append(&mut self, bytes: &[u8]) -> std::io::Result<()> {
-        self.file.write_all_at(bytes, self.written_bytes)?;
-        self.written_bytes += bytes.len() as u64;
-        self.blake3.update(bytes);
-        if let Some(sha256) = &mut self.sha256 {
-            sha256.update(bytes);
-        }
-        Ok(())
     }
 }
 
@@ -380,53 +227,4 @@ fn key_from_digest_or_task(url: &Uri, file: &PlacedFile) -> Option<String> {
         None => file.task?.to_string(),
     };
     Some(blake3::hash(identity.as_bytes()).to_string())
-}
-
-/// Lets the swarm serve a complete file from the folder, and drops the cache's copy. If `check`
-/// asks for it, the file is hashed first, because this node will sign the hashes of its pieces, and
-/// peers rely on those signatures. Does nothing if the file has no task, or is served already.
-pub(super) async fn start_serving_from_file(
-    context: &HoldContext,
-    held_file: &PlacedFile,
-    check: HashCheck,
-) -> Result<(), OrderError> {
-    let pulls = &context.reconciler.pulls;
-    let path = context.disk.stored_file_path(&held_file.key);
-    let length = held_file.length;
-    let Some(task) = held_file
-        .task
-        .filter(|task| !pulls.is_served_from_file(*task, length))
-    else {
-        return Ok(());
-    };
-    let key = held_file.key.clone();
-    let pulls_on_disk_thread = pulls.clone();
-    let rehash_matches = check == HashCheck::Done
-        || context
-            .run_disk_work(move |disk| {
-                let rehash_matches = disk.rehash_matches(&key);
-                if !rehash_matches {
-                    pulls_on_disk_thread.stop_serving_from_file(task, length);
-                    disk.discard_damaged(&key)?;
-                }
-                Ok(rehash_matches)
-            })
-            .await?;
-    if !rehash_matches {
-        return Err(format!(
-            "{} is damaged on the disk, and is fetched again",
-            held_file.path
-        )
-        .into());
-    }
-    let file = HeldDownload {
-        task,
-        length,
-        path: &path,
-    };
-    let previously_written_bytes = 0;
-    pulls
-        .replace_cached_copies_with_file(file, previously_written_bytes, length)
-        .await?;
-    Ok(pulls.start_serving_from_file(file).await?)
 }

@@ -6,29 +6,25 @@
 //! revision that this node has. The record's `commit` identifies that revision, and for an image is
 //! its digest. An entry is stored either in the cache, or as a held *folder* of plain files.
 
+mod fetch;
+
 use std::sync::Arc;
 use std::time::Duration;
 
 use darter_config::hold::{HoldEntry, HoldSource};
 use darter_hub::revision::RateLimited as _;
-use darter_proxy::fetch::Source;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::cached::PinSink;
 use super::context::HoldContext;
-use super::download::Download;
-use super::folder::FolderSink;
 use super::labels::LABELS_TTL;
 use super::list::remove;
+use super::offer::{self, Offer};
 use super::record::HoldRecord;
-use super::resume::Resumption;
-use super::status::{EntryState, content_id, entry_id};
+use super::status::{EntryState, content_id, entry_id, selection_id};
 use super::{cached, folder, selection, upkeep};
 use crate::error::{DiskError, OrderError};
-use crate::order::{ATTEMPT_TIMEOUT, Destination};
+use crate::order::ATTEMPT_TIMEOUT;
 use crate::progress::Progress;
-use crate::queue::Ticket;
-use crate::reconciler::{Attempt, MemberLocks};
 use crate::retry::{Patience, Retries, with_jitter};
 
 /// How often a node checks that it still has an entry.
@@ -49,6 +45,8 @@ pub(super) struct HeldEntry {
     /// are the model hub's listing and descriptions, which clients need in an outage. The saved
     /// record alone is not enough: one from an earlier release may lack files and documents.
     has_checked_listing: bool,
+    /// The result of [`offer::access_key`] for the credentials that were last read.
+    access_key: Option<[u8; 32]>,
 }
 
 impl HeldEntry {
@@ -63,6 +61,7 @@ impl HeldEntry {
         let state = EntryState {
             is_ready: record.entry_id == entry_id(&entry) && is_cached && has_folder_if_wanted,
             commit_or_digest: record.commit.clone(),
+            bytes: record.bytes(),
             ..EntryState::default()
         };
         Self {
@@ -71,6 +70,7 @@ impl HeldEntry {
             record,
             state,
             has_checked_listing: false,
+            access_key: None,
         }
     }
 
@@ -182,6 +182,7 @@ impl HeldEntry {
         let mut record = HoldRecord {
             entry_id: entry_id(&self.entry),
             content_id: content_id(&self.entry),
+            selection_id: Some(selection_id(&self.entry)),
             ..HoldRecord::default()
         };
         let fetch = self.fetch(&mut record, &progress);
@@ -220,7 +221,9 @@ impl HeldEntry {
                 "an entry cannot be fetched"
             );
         }
+        let offer = self.offer().map(Arc::new);
         self.update_state(|state| {
+            state.offer = offer;
             state.problem = problem;
             state.progress = None;
             state.last_attempt_at = Some(began_at);
@@ -237,6 +240,15 @@ impl HeldEntry {
             state.is_check_rate_limited = is_check_rate_limited;
         });
         outcome
+    }
+
+    fn offer(&self) -> Option<Offer> {
+        Some(Offer {
+            access_key: self.access_key.filter(|_| self.entry.wants_held_folder)?,
+            source_id: offer::source_id(&self.entry),
+            record: self.record.clone(),
+            disk: self.context.disk.clone(),
+        })
     }
 
     /// Returns whether the entry names a model by anything but the recorded commit, such as a
@@ -274,7 +286,10 @@ impl HeldEntry {
         }
         // A refusal may also be a 404, for example. Only a 401 or 403 (`is_access_denied`) gets the
         // advice to add credentials.
-        let is_image = matches!(self.entry.parsed_source(), Ok(HoldSource::Image(_)));
+        let is_image = matches!(
+            self.entry.parsed_source(),
+            Ok(HoldSource::Image(_) | HoldSource::Artifact(_))
+        );
         let remedy = if is_image && self.entry.login_file.is_none() && error.is_access_denied() {
             IMAGE_CREDENTIALS_REMEDY
         } else {
@@ -306,109 +321,6 @@ impl HeldEntry {
         }
     }
 
-    /// Fetches the revision that the upstream has now, and describes it in `record`.
-    async fn fetch(
-        &mut self,
-        record: &mut HoldRecord,
-        progress: &Arc<Progress>,
-    ) -> Result<(), OrderError> {
-        let context = &*self.context.clone();
-        // The place is taken at once, so that a later entry whose source responds sooner waits.
-        let ticket = context
-            .queue
-            .enter(context.status.position_of(&self.entry.name), progress);
-        self.mark_held_on_disk().await?;
-        let order = &context.order(&self.entry)?;
-        let is_same_content = self.record.content_id == record.content_id;
-        let held_files = self.record.files.iter().filter(|_| is_same_content);
-        let largest_file = held_files.max_by_key(|file| file.length).cloned();
-        let known_item = largest_file.as_ref().map(|file| file.path.as_str());
-        let (fetch, version) = context
-            .sign_in(&self.entry, &order.source, known_item)
-            .await?;
-        let version = version.as_deref();
-        // A record names an image by the digits of its digest.
-        record.commit = version
-            .and_then(|version| version.rsplit(':').next())
-            .map(str::to_owned);
-        let is_current = self.state.is_ready && record.commit == self.record.commit;
-
-        match (&order.source, largest_file) {
-            // This also renews the grant that lets the agent serve the model in an outage.
-            (Source::Model(..), Some(file))
-                if is_current && version.is_some() && self.has_checked_listing =>
-            {
-                fetch
-                    .authorize_model(version, &file.path, file.length)
-                    .await?;
-                record.clone_from(&self.record);
-            }
-            // Only a new download could show a change, and the file is too large for that.
-            (Source::File(..), _) if is_current && self.record.has_large_unversioned_file() => {
-                record.clone_from(&self.record);
-            }
-            // An unchanged image is fetched again too. A registry that blocks an image may still
-            // answer the HEAD for its tag, and an unpacked image needs its lease renewed.
-            _ => {
-                let locks = &MemberLocks::default();
-                let attempt = Attempt {
-                    order,
-                    fetch: &fetch,
-                    version,
-                    progress,
-                    locks,
-                };
-                // Checking the current version downloads nothing, and so need not wait.
-                let ticket = (!is_current).then_some(ticket);
-                let placed = self.place(&attempt, ticket, record).await;
-                // A failed attempt may not have got as far as the listing.
-                let advice = progress.report().notice;
-                if advice.is_some() || placed.is_ok() {
-                    self.state.weight_format_advice = advice;
-                }
-                placed?;
-            }
-        }
-        self.state.got_stale_response = fetch.has_got_stale_response();
-        Ok(())
-    }
-
-    /// Has the reconciler bring a revision to the entry's destination.
-    async fn place(
-        &mut self,
-        attempt: &Attempt<'_>,
-        ticket: Option<Ticket<'_>>,
-        record: &mut HoldRecord,
-    ) -> Result<(), OrderError> {
-        let context = &*self.context;
-        let reconciler = &context.reconciler;
-        let name = &self.entry.name;
-        let previous = &self.record;
-        let resumption = Resumption::load(context, name, attempt, previous, record).await?;
-        let placed = if attempt.order.destination == Destination::Folder {
-            let download = Download::new(context, name, attempt, previous, record);
-            let sink = FolderSink {
-                download,
-                resumption,
-            };
-            Box::pin(reconciler.fulfil(attempt, sink, ticket)).await?
-        } else {
-            let sink = PinSink::new(context, name, attempt, previous, resumption);
-            let mut placed = Box::pin(reconciler.fulfil(attempt, sink, ticket)).await?;
-            record.pinned_tasks =
-                cached::pin_placed(context, name, attempt, placed.cached.clone()).await?;
-            // In the cache, only a model's files are skipped by later attempts.
-            if !matches!(attempt.order.source, Source::Model(..)) {
-                placed.files.clear();
-            }
-            placed
-        };
-        record.files = placed.files;
-        record.documents = placed.documents;
-        self.has_checked_listing = !placed.lacks_documents;
-        Ok(())
-    }
-
     /// Marks the entry on the disk as one that this node holds, and saves its settings for how long
     /// old revisions stay. Without the mark, the deletion of old revisions
     /// (`upkeep::sweep_old_revisions`) could mistake the entry for one that has been removed.
@@ -421,6 +333,8 @@ impl HeldEntry {
 
     /// Saves the record of a fetched revision, and marks the entry as ready.
     async fn finish_revision(&mut self, record: HoldRecord) -> Result<(), OrderError> {
+        // A stored record may lack `selection_id`, which alone is no reason to write it again.
+        self.record.selection_id = record.selection_id;
         if record != self.record {
             let name = self.entry.name.clone();
             let record_to_save = record.clone();
@@ -459,6 +373,7 @@ impl HeldEntry {
         self.update_state(|state| {
             state.is_ready = true;
             state.commit_or_digest.clone_from(&record.commit);
+            state.bytes = record.bytes();
         });
         self.record = record;
         Ok(())

@@ -1,4 +1,4 @@
-//! Holds a revision of a model, or a single file, as a folder of plain files.
+//! Holds a revision of a model, a bucket or an artifact, or a single file, as a folder of plain files.
 //!
 //! An *entry* is one item of the configuration's list `hold`, and a *revision* is one version of
 //! its content. Pods mount the folder. Its files are stored outside the cache, in
@@ -8,50 +8,55 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use darter_proxy::fetch::{Item, Listing};
+use darter_proxy::fetch::{Item, Listing, Source};
 use darter_tracker::TaskId;
 
+use super::archive;
 use super::context::HoldContext;
-use super::download::{self, Download, HashCheck};
-use super::record::{HoldRecord, hex_digits};
+use super::download::Download;
+use super::pool::PoolMove;
+use super::record::HoldRecord;
 use super::resume::Resumption;
+use super::staging::{self, HashCheck};
 use crate::error::OrderError;
-use crate::sink::{Placed, PlacedFile, Sink};
+use crate::sink::{Placed, PlacedFile, Sink, hex_digits};
 
 /// An entry's next revision, which becomes visible to pods in one step.
 pub(super) struct FolderSink<'a> {
     pub(super) download: Download<'a>,
     pub(super) resumption: Resumption<'a>,
+    pub(super) pool_move: &'a PoolMove,
+    /// The files that need no request, by their paths. [`Sink::prepare`] stages them.
+    pub(super) present: BTreeMap<String, PlacedFile>,
 }
 
 impl Sink for FolderSink<'_> {
     async fn prepare(&mut self, listing: &Listing) -> Result<(), OrderError> {
-        let context = self.download.context;
-        let stored =
-            context.run_disk_work(|disk| Ok((disk.complete_file_sha256s()?, disk.keys_by_hash()?)));
-        let (sha256s_of_all_entries, keys_by_hash) = stored.await?;
-        self.download.keys_by_hash = keys_by_hash;
+        let staging = &self.download.staging;
+        let known = listing.items.iter().filter_map(|item| {
+            let earlier = self.resumption.earlier_file(item);
+            earlier.or_else(|| self.download.unchanged_file(item))
+        });
+        let present = staging.begin(known.cloned().collect()).await?.into_iter();
+        self.present = present.map(|file| (file.path.clone(), file)).collect();
+        let sha256s = staging.on_disk(|disk, _| Ok(disk.complete_file_sha256s()?));
+        let sha256s_of_all_entries = sha256s.await?;
         let lacking_files = listing.items.iter().filter(|file| {
             let is_stored = file
                 .digest
                 .is_some_and(|digest| sha256s_of_all_entries.contains(&hex_digits(digest)));
-            !is_stored && !self.resumption.was_complete_outside_cache(file)
+            !is_stored && !self.present.contains_key(&file.path)
         });
-        let lacking_bytes = lacking_files
-            .filter_map(|file| file.size)
-            .fold(0, u64::saturating_add);
-        let entry_name = self.download.entry_name.to_owned();
-        // This also reserves the disk space for `lacking_bytes`.
-        let begun =
-            context.run_disk_work(move |disk| disk.begin_revision(&entry_name, lacking_bytes));
-        Ok(begun.await?)
+        let lacking_sizes = lacking_files.filter_map(|file| file.size);
+        staging
+            .reserve(lacking_sizes.fold(0, u64::saturating_add))
+            .await?;
+        staging.read_stored_keys().await
     }
 
     async fn store(&self, listing: &Listing, item: &Item) -> Result<PlacedFile, OrderError> {
-        if let Some(earlier) = self.resumption.earlier_file(item)
-            && self.download.reuse(earlier).await?
-        {
-            return Ok(self.resumption.reuse(earlier));
+        if let Some(file) = self.present.get(&item.path) {
+            return Ok(self.resumption.reuse(file));
         }
         let file = self
             .download
@@ -63,27 +68,40 @@ impl Sink for FolderSink<'_> {
     async fn complete(
         &self,
         listing: &Listing,
-        files: Vec<PlacedFile>,
+        mut files: Vec<PlacedFile>,
     ) -> Result<Placed, OrderError> {
-        let Download {
-            context,
-            entry_name,
-            ..
-        } = self.download;
-        let name = entry_name.to_owned();
+        let staging = &self.download.staging;
+        let archives = listing
+            .items
+            .iter()
+            .zip(&files)
+            .filter(|(item, _)| item.archive.is_some());
+        let archive_tasks =
+            Vec::from_iter(archives.filter_map(|(_, file)| Some((file.task?, file.length))));
+        if let Source::Artifact(_, patterns) = self.download.fetch.source() {
+            files = archive::expand(staging, &listing.items, files, patterns).await?;
+        }
+        self.pool_move.wait_for_other_nodes(staging.progress).await;
         let is_unchanged = self.download.matches_previous_revision(&files);
-        let publish = context.run_disk_work(move |disk| {
-            if !is_unchanged || !disk.has_complete_folder(&name, &files) {
-                disk.publish(&name, &files)?;
+        let pulls = staging.context.reconciler.pulls.clone();
+        let publish = staging.on_disk(move |disk, name| {
+            if !is_unchanged || !disk.has_complete_folder(name, &files) {
+                disk.publish(name, &files)?;
+            }
+            // The archives are deleted with the attempt's other staged files.
+            for (task, length) in archive_tasks {
+                pulls.stop_serving_from_file(task, length);
             }
             Ok(files)
         });
         let files = publish.await?;
-        let documents = store_hub_documents(context, entry_name, &listing.documents).await?;
+        let context = staging.context;
+        let documents =
+            store_hub_documents(context, staging.entry_name, &listing.documents).await?;
         // In the background, the hub's adapter has also cached each file that is too short for the
         // swarm. The folder serves those files instead, and the cache drops its copies.
         for file in &files {
-            download::start_serving_from_file(context, file, HashCheck::Needed).await?;
+            staging::start_serving_from_file(context, file, HashCheck::Needed).await?;
         }
         Ok(Placed {
             files,
@@ -118,10 +136,11 @@ async fn store_hub_documents(
             // `false` would mean that the upstream does not identify the file's version, so that
             // only another download could reveal a change.
             has_version: true,
+            tag: None,
         };
         // `replace_documents` has saved a hash beside the document's file. The call below checks
         // the file against that hash, and then lets the swarm serve the document from the file.
-        download::start_serving_from_file(context, &document, HashCheck::Needed).await?;
+        staging::start_serving_from_file(context, &document, HashCheck::Needed).await?;
         stored.push(document);
     }
     Ok(stored)
@@ -139,7 +158,7 @@ pub(super) async fn check_and_resume_sharing(
 ) -> Result<bool, OrderError> {
     for file in record.files_and_documents_outside_cache() {
         // This does nothing for a file that has no task, or is being served already.
-        download::start_serving_from_file(context, file, HashCheck::Needed).await?;
+        staging::start_serving_from_file(context, file, HashCheck::Needed).await?;
     }
     let entry_name = entry_name.to_owned();
     let record = record.clone();

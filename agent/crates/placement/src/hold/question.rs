@@ -1,9 +1,10 @@
-//! The question about a member's progress with `hold`, and its answer.
+//! The questions about a member's entries of `hold`, and their answers.
 
 use std::time::Duration;
 
-use darter_exchange::questions::Question;
+use darter_exchange::questions::{IfAbandoned, Question};
 use darter_swarm::times;
+use darter_tracker::TaskId;
 use serde::{Deserialize, Serialize};
 
 /// Asks for a member's progress with these entries.
@@ -56,13 +57,16 @@ pub enum HoldState {
         done: u64,
         /// The total bytes of the entry, as far as they are known.
         bytes: u64,
+        bytes_per_second: u64,
     },
+    /// The member has a new version, and shows it once the other nodes have it too.
+    Staged,
     /// The member has all of the entry.
     Ready {
-        /// The revision that the member has: the first hex digits of a model's commit, or of an
-        /// image's digest. It is `None` for a single file, and also if the upstream reports
-        /// neither.
+        /// The first hex digits of the member's version. It is `None` for a single file, and if the
+        /// upstream reports no version.
         commit: Option<String>,
+        bytes: u64,
         /// A remark for the operator: why the last check of the entry's upstream has failed, that
         /// the check got a stale response, or else how the entry could take less disk space.
         problem: Option<String>,
@@ -72,4 +76,82 @@ pub enum HoldState {
     Failed(String),
     /// Like `Failed`, for a reason on the member itself, such as a lack of room.
     Declined(String),
+}
+
+/// Tells a member that the asker is about to show `version` of an entry. A member with another one
+/// checks the source, and answers once it could show the new one too, or has given up.
+#[derive(Serialize, Deserialize)]
+pub struct FollowSource {
+    pub entry_id: [u8; 32],
+    pub version: String,
+}
+
+impl Question for FollowSource {
+    const NAME: &str = "follow source";
+    const SILENCE_TIMEOUT: Duration = times::TIMEOUT;
+    const IF_ABANDONED: IfAbandoned = IfAbandoned::Cancel;
+    type Answer = ();
+}
+
+/// Selects a folder that a member offers.
+#[derive(Serialize, Deserialize)]
+pub struct OfferQuery {
+    /// A hash of the asker's source, patterns and credentials.
+    pub access_key: [u8; 32],
+    pub wanted: Wanted,
+}
+
+#[derive(Serialize, Deserialize)]
+pub enum Wanted {
+    Version(String),
+    /// The version that the member has of the source with this hash, which is down.
+    LatestOf([u8; 32]),
+}
+
+/// Asks whether a member offers a folder.
+#[derive(Serialize, Deserialize)]
+pub struct FindFolder(pub OfferQuery);
+
+#[derive(Serialize, Deserialize)]
+pub struct OfferSummary {
+    pub version: String,
+    pub file_count: usize,
+}
+
+impl Question for FindFolder {
+    const NAME: &str = "find folder";
+    type Answer = Option<OfferSummary>;
+}
+
+/// Asks for the series of a folder's files.
+#[derive(Serialize, Deserialize)]
+pub struct ListFolder(pub OfferQuery);
+
+#[derive(Serialize, Deserialize)]
+pub struct OfferedFile {
+    pub path: String,
+    pub length: u64,
+    /// The BLAKE3 hash that the file had when it was written.
+    pub hash: [u8; 32],
+    pub task: Option<TaskId>,
+    pub sha256: Option<String>,
+    pub tag: Option<String>,
+}
+
+impl Question for ListFolder {
+    const NAME: &str = "list folder";
+    const SILENCE_TIMEOUT: Duration = times::TIMEOUT;
+    const IF_ABANDONED: IfAbandoned = IfAbandoned::Cancel;
+    type Answer = OfferedFile;
+}
+
+/// Asks for the series of the contents of a folder's files under 64 KiB.
+#[derive(Serialize, Deserialize)]
+pub struct ReadSmallFiles(pub OfferQuery);
+
+impl Question for ReadSmallFiles {
+    const NAME: &str = "read small files";
+    const SILENCE_TIMEOUT: Duration = times::TIMEOUT;
+    const IF_ABANDONED: IfAbandoned = IfAbandoned::Cancel;
+    type Answer = Vec<u8>;
 }

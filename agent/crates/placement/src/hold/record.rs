@@ -8,7 +8,7 @@
 //! new revision.
 
 use darter_store::SavedFile;
-use darter_tracker::{Digest, TaskId};
+use darter_tracker::TaskId;
 use serde::{Deserialize, Serialize};
 
 use crate::sink::PlacedFile;
@@ -35,8 +35,11 @@ pub(super) struct HoldRecord {
     /// or names another branch, tag or commit of the same model; see `status::content_id`.
     #[serde(rename = "subject")]
     pub(super) content_id: [u8; 32],
-    /// A model's commit, or the hexadecimal part of an image's digest. It is `None` for an entry
-    /// that is a single file, and if the upstream reports no commit or digest.
+    /// A hash of `content_id` and the entry's patterns. With `commit`, it determines the files.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) selection_id: Option<[u8; 32]>,
+    /// A model's commit, or the hex digits of a manifest's digest or of a bucket's version. It is
+    /// `None` for an entry that is a single file, and if the upstream reports no commit or digest.
     pub(super) commit: Option<String>,
     /// The tasks that the entry pins in the cache, with their lengths in bytes.
     #[serde(rename = "cached")]
@@ -51,6 +54,14 @@ pub(super) struct HoldRecord {
 }
 
 impl HoldRecord {
+    /// Returns the size of the revision.
+    pub(super) fn bytes(&self) -> u64 {
+        if self.pinned_tasks.is_empty() {
+            return self.files.iter().map(|file| file.length).sum();
+        }
+        self.pinned_tasks.iter().map(|(_, length)| length).sum()
+    }
+
     /// Returns the files and documents that lie in `.darter/files`.
     pub(super) fn files_and_documents_outside_cache(&self) -> impl Iterator<Item = &PlacedFile> {
         self.files
@@ -66,11 +77,4 @@ impl HoldRecord {
             .iter()
             .any(|file| !file.has_version && file.length > REDOWNLOAD_BYTES_MAX)
     }
-}
-
-/// Returns the hexadecimal digits of a digest.
-pub(super) fn hex_digits(digest: Digest) -> String {
-    let text = digest.to_string();
-    let (_algorithm, digits) = text.split_once(':').unwrap_or_default();
-    digits.to_owned()
 }

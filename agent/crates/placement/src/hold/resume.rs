@@ -9,7 +9,7 @@
 
 use std::collections::BTreeMap;
 
-use darter_proxy::fetch::{Item, Source};
+use darter_proxy::fetch::Item;
 
 use super::context::HoldContext;
 use super::record::HoldRecord;
@@ -47,7 +47,8 @@ impl<'a> Resumption<'a> {
             earlier_files: None,
         };
         // A registry may block one blob of an image, so each is requested at each attempt.
-        let (Source::Model(..), Some(commit)) = (&attempt.order.source, &next.commit) else {
+        let is_folder = attempt.order.source.is_versioned_folder();
+        let Some(commit) = next.commit.as_ref().filter(|_| is_folder) else {
             return Ok(resumption);
         };
         let revision_id = blake3::keyed_hash(&next.content_id, commit.as_bytes()).to_string();
@@ -74,16 +75,9 @@ impl<'a> Resumption<'a> {
         self.earlier_files.as_ref()?.get(&file.path)
     }
 
-    /// Returns whether a file was complete before this attempt, and was stored in `.darter/files`
-    /// for a held folder, rather than in the cache.
-    pub(super) fn was_complete_outside_cache(&self, file: &Item) -> bool {
-        self.earlier_file(file)
-            .is_some_and(PlacedFile::is_stored_for_folder)
-    }
-
     /// Counts an earlier file as received.
     pub(super) fn reuse(&self, earlier: &PlacedFile) -> PlacedFile {
-        self.progress.add_received(earlier.length);
+        self.progress.add_present(earlier.length);
         earlier.clone()
     }
 

@@ -97,7 +97,10 @@ fn holder_count(others: &[Option<HoldState>], above_count: usize, own: &EntrySta
     for state in others.iter().take(above_count).flatten() {
         match state {
             // A spare member may not have decided yet.
-            HoldState::Spare | HoldState::Queued | HoldState::Working { .. } => willing += 1,
+            HoldState::Spare
+            | HoldState::Queued
+            | HoldState::Working { .. }
+            | HoldState::Staged => willing += 1,
             HoldState::Failed(_) | HoldState::EntryNotConfigured => failing += 1,
             HoldState::Ready { .. } | HoldState::Unselected | HoldState::Declined(_) => {}
         }
@@ -113,6 +116,7 @@ mod tests {
     fn a_copy_counts_at_any_rank_and_a_promise_only_from_above() {
         let ready = HoldState::Ready {
             commit: None,
+            bytes: 0,
             problem: None,
         };
         let others = [

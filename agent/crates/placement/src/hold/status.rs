@@ -10,6 +10,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use darter_common::image::ARTIFACT_SCHEME;
 use darter_common::labels::LabelSelector;
 use darter_common::lock::lock;
 use darter_common::readable::abbreviated_list;
@@ -20,11 +21,15 @@ use darter_exchange::questions::Answerers;
 use darter_metrics::Metrics;
 use darter_swarm::hash::add_field;
 use tokio::sync::{Notify, watch};
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 
 use super::disk::retention::FolderSpace;
 use super::labels::NodeLabels;
-use super::question::{HoldQuery, HoldReport, HoldState, ReportHold};
+use super::offer::Offer;
+use super::question::{
+    FindFolder, FollowSource, HoldQuery, HoldReport, HoldState, ListFolder, OfferQuery,
+    OfferSummary, ReadSmallFiles, ReportHold,
+};
 use crate::progress::{Progress, ProgressReport};
 use crate::retry::REFUSAL_DELAY_MIN;
 
@@ -35,6 +40,9 @@ const REASON_CHARS_MAX: usize = 400;
 /// The shortest delay between the attempts that a wait triggers to find out whether a rate limit
 /// has ended.
 const RATE_LIMITED_RETRY_DELAY_MIN: Duration = Duration::from_secs(5);
+
+/// How often a node looks whether it has caught up with a member, and so the most that it lags.
+const FOLLOW_INTERVAL: Duration = Duration::from_millis(50);
 
 /// One version of the configuration's section `hold`.
 #[derive(Clone)]
@@ -67,6 +75,10 @@ pub(super) struct EntryState {
     pub(super) is_ready: bool,
     /// That revision: a model's commit, or the hex digits of an image's digest.
     pub(super) commit_or_digest: Option<String>,
+    /// That revision's size.
+    pub(super) bytes: u64,
+    /// Set if members may copy that revision.
+    pub(super) offer: Option<Arc<Offer>>,
     /// The reason of the last failure, until an attempt succeeds.
     pub(super) problem: Option<String>,
     /// Advice for the operator if the entry includes a model's weights in several file formats, or
@@ -103,22 +115,42 @@ impl EntryState {
         report.unwrap_or_default()
     }
 
+    fn is_upstream_paused(&self) -> bool {
+        self.rate_limited_until
+            .is_some_and(|until| Instant::now() < until)
+    }
+
+    /// Returns whether the node shows another version than `version`, and may yet follow a member
+    /// that has told it so at `told_at`.
+    fn is_behind(&self, version: &str, told_at: Instant) -> bool {
+        let has_tried = self.last_attempt_at >= Some(told_at);
+        let cannot_try = self.is_refused || self.is_upstream_paused();
+        self.is_ready
+            && self.commit_or_digest.as_deref() != Some(version)
+            && !self.progress_report().is_staged
+            && !has_tried
+            && !cannot_try
+    }
+
     /// Returns the state for a query. If the last attempt is older than the query allows, this
     /// starts a new one, unless one is running or a refusal or a rate limit delays it.
     fn report(&self, query: &HoldQuery) -> HoldState {
         let truncated = |text: &String| text.chars().take(REASON_CHARS_MAX).collect();
+        let progress = self.progress_report();
         let ProgressReport {
             received_bytes,
             total_bytes,
-            is_queued,
             ..
-        } = self.progress_report();
-        let working = if is_queued {
+        } = progress;
+        let working = if progress.is_staged {
+            HoldState::Staged
+        } else if progress.is_queued {
             HoldState::Queued
         } else {
             HoldState::Working {
                 done: received_bytes,
                 bytes: total_bytes,
+                bytes_per_second: progress.bytes_per_second(),
             }
         };
         let problem = self.problem.as_ref().map(truncated);
@@ -138,9 +170,7 @@ impl EntryState {
         } else {
             Duration::ZERO
         };
-        let is_upstream_paused = self
-            .rate_limited_until
-            .is_some_and(|until| Instant::now() < until);
+        let is_upstream_paused = self.is_upstream_paused();
         let may_start = self.progress.is_none() && !is_upstream_paused;
         if needs_attempt && may_start && attempt_age.is_some_and(|age| age >= retry_delay) {
             self.wake.notify_one();
@@ -181,7 +211,11 @@ impl EntryState {
                 };
                 let problem = problem.or_else(|| self.got_stale_response.then(outage_note));
                 let problem = problem.or_else(|| self.weight_format_advice.as_ref().map(truncated));
-                HoldState::Ready { commit, problem }
+                HoldState::Ready {
+                    commit,
+                    bytes: self.bytes,
+                    problem,
+                }
             }
             Some(problem) if received_bytes == 0 => failed(problem),
             _ => working,
@@ -280,10 +314,58 @@ impl HoldStatus {
         answerers.register(self, |status, _, ReportHold(queries)| async move {
             status.report(&queries).await
         });
+        answerers.register(self, |status, _, question: FollowSource| async move {
+            status.follow_source(&question).await;
+        });
+        answerers.register(self, |status, _, FindFolder(query)| async move {
+            let record = &status.offer(&query)?.record;
+            Some(OfferSummary {
+                version: record.commit.clone()?,
+                file_count: record.files.len(),
+            })
+        });
+        answerers.register_series(self, |status, ListFolder(query), answers| async move {
+            if let Some(offer) = status.offer(&query) {
+                offer.list(answers).await;
+            }
+        });
+        answerers.register_series(self, |status, ReadSmallFiles(query), answers| async move {
+            if let Some(offer) = status.offer(&query) {
+                offer.send_small_files(answers).await;
+            }
+        });
         answerers.register(self, |status, _, MatchLabels(selector)| async move {
             let selector: LabelSelector = selector.parse().ok()?;
             status.labels.is_node_selected(&selector).await.ok()
         });
+    }
+
+    fn offer(&self, query: &OfferQuery) -> Option<Arc<Offer>> {
+        let states = lock(&self.states);
+        let current = states
+            .values()
+            .filter(|state| state.is_ready && !state.may_be_outdated);
+        let mut offers = current.filter_map(|state| state.offer.clone());
+        offers.find(|offer| offer.matches(query))
+    }
+
+    async fn follow_source(&self, question: &FollowSource) {
+        let told_at = Instant::now();
+        let entries = self.entries();
+        let Some(entry) = entries
+            .iter()
+            .find(|entry| entry_id(entry) == question.entry_id)
+        else {
+            return;
+        };
+        while let Some(state) = self.entry_state(&entry.name)
+            && state.is_behind(&question.version, told_at)
+        {
+            if state.progress.is_none() {
+                state.wake.notify_one();
+            }
+            sleep(FOLLOW_INTERVAL).await;
+        }
     }
 
     /// Returns this node's state for one entry. The query carries the entry's selector, because
@@ -307,7 +389,11 @@ impl HoldStatus {
             (Err(error), None) => HoldState::Failed(error.chars().take(REASON_CHARS_MAX).collect()),
             (Ok(true), None) if entry.is_some() && is_by_number => HoldState::Spare,
             // The entry is in this node's list, but work on it has not begun yet.
-            (Ok(true), None) if entry.is_some() => HoldState::Working { done: 0, bytes: 0 },
+            (Ok(true), None) if entry.is_some() => HoldState::Working {
+                done: 0,
+                bytes: 0,
+                bytes_per_second: 0,
+            },
             (Ok(true), None) => HoldState::EntryNotConfigured,
         }
     }
@@ -375,9 +461,24 @@ impl HoldStatus {
 pub(super) fn content_id(entry: &HoldEntry) -> [u8; 32] {
     let content = match entry.parsed_source() {
         Ok(HoldSource::Model(model)) => model.name_without_revision(),
-        _ => entry.source.clone(),
+        Ok(HoldSource::Artifact(name)) => {
+            format!(
+                "{ARTIFACT_SCHEME}{}",
+                name.full_name().qualified_repository()
+            )
+        }
+        _ => match &entry.endpoint {
+            Some(endpoint) => format!("{endpoint} {}", entry.source),
+            None => entry.source.clone(),
+        },
     };
     blake3::derive_key("darter: the subject of an entry", content.as_bytes())
+}
+
+/// Identifies the files that an entry selects of any version.
+pub(super) fn selection_id(entry: &HoldEntry) -> [u8; 32] {
+    let patterns = serde_json::json!(entry.patterns.to_include_and_exclude());
+    blake3::keyed_hash(&content_id(entry), patterns.to_string().as_bytes()).into()
 }
 
 /// Identifies an entry by its name and by what a node must have for it.
@@ -394,6 +495,9 @@ pub(super) fn entry_id(entry: &HoldEntry) -> [u8; 32] {
                 .to_string()
                 .as_bytes(),
         );
+    }
+    if let Some(endpoint) = &entry.endpoint {
+        add_field(&mut id, endpoint.to_string().as_bytes());
     }
     id.finalize().into()
 }

@@ -12,6 +12,7 @@ use darter_config::hold::{HoldEntry, HoldSource};
 use darter_exchange::command::Commander;
 use darter_tracker::Role;
 use futures_util::future::OptionFuture;
+use humantime::format_duration;
 use serde::{Deserialize, Serialize};
 
 use super::question::{HoldQuery, HoldState, ReportHold};
@@ -30,9 +31,18 @@ pub struct EntryView {
     /// The number of nodes that the entry names, or else that its label selector matches. A node
     /// also counts if that is unknown, for example because the node does not reply.
     pub nodes: usize,
-    /// The number of those nodes that have all of the entry.
+    /// The number of those nodes that have all of `version`.
     pub ready: usize,
-    /// Whether the entry selects at least one node, all selected nodes have it, and this agent
+    /// The first hex digits of the version that most nodes have, if the source names one.
+    #[serde(default)]
+    pub version: Option<String>,
+    /// The size of that version.
+    #[serde(default)]
+    pub bytes: u64,
+    /// Whether no node of the cluster can hold the entry, as while a pool is at zero.
+    #[serde(default)]
+    pub has_no_nodes: bool,
+    /// Whether the entry selects at least one node, all selected nodes have one version, and this agent
     /// knows all members.
     pub is_ready: bool,
     /// A line for each state, with the nodes that are in it.
@@ -49,7 +59,14 @@ impl EntryView {
             ready,
             ..
         } = self;
-        let heading = format!("{name} ({source}) is ready on {ready} of {nodes} nodes");
+        let mut heading = format!("{name} ({source}) is ready on {ready} of {nodes} nodes");
+        if *ready > 0 {
+            let version = self
+                .version
+                .as_ref()
+                .map(|version| format!(" at {version}"));
+            heading += &format!("{}, {}", version.unwrap_or_default(), ByteSize(self.bytes));
+        }
         let states = self.states.iter().map(|state| format!("  {state}"));
         [heading]
             .into_iter()
@@ -62,6 +79,7 @@ impl EntryView {
     /// yet.
     pub fn mark_list_outdated(&mut self) {
         self.is_ready = false;
+        self.has_no_nodes = false;
         self.states.push(OUTDATED_LIST_LINE.to_owned());
     }
 
@@ -76,26 +94,19 @@ impl EntryView {
                 .iter()
                 .filter(|(_, state)| !matches!(state, HoldState::Unselected | HoldState::Spare)),
         );
-        let is_ready = |(_, state): &&&(&str, HoldState)| matches!(state, HoldState::Ready { .. });
-        let ready_count = selected.iter().filter(is_ready).count();
-        // `bytes` is the total that a node must download. It is 0 while the node does not know it.
-        let done_and_total_bytes = selected.iter().filter_map(|(_, state)| match state {
-            HoldState::Working { done, bytes } if *bytes > 0 => Some((*done, *bytes)),
-            _ => None,
-        });
-        // All nodes that are fetching the entry share one text. Of the nodes that know their total,
-        // it describes the one that has downloaded the least.
-        let working_text = match done_and_total_bytes.min() {
-            None => "asking its source".to_owned(),
-            Some((done, total)) if done >= total => "writing or unpacking".to_owned(),
-            Some((done, total)) => {
-                format!(
-                    "fetching, at least {} of {}",
-                    ByteSize(done),
-                    ByteSize(total)
-                )
+        let mut ready_nodes = BTreeMap::<Option<&str>, (usize, u64)>::new();
+        for (_, state) in &selected {
+            if let HoldState::Ready { commit, bytes, .. } = state {
+                ready_nodes
+                    .entry(commit.as_deref())
+                    .or_insert((0, *bytes))
+                    .0 += 1;
             }
-        };
+        }
+        let has_one_version = ready_nodes.len() == 1;
+        let commonest = ready_nodes.into_iter().max_by_key(|(_, (count, _))| *count);
+        let (version, (ready_count, bytes)) = commonest.unwrap_or_default();
+        let working_text = describe_slowest(selected.iter().map(|(_, state)| state));
         let mut nodes_by_state_text = BTreeMap::<String, Vec<&str>>::new();
         for (node, state) in &selected {
             nodes_by_state_text
@@ -126,15 +137,46 @@ impl EntryView {
         Self {
             name: entry.name.clone(),
             source: match entry.parsed_source() {
-                Ok(HoldSource::Image(_) | HoldSource::Model(_)) => entry.source.clone(),
-                _ => redact(&entry.source),
+                Ok(HoldSource::File(_)) | Err(_) => redact(&entry.source),
+                Ok(_) => entry.source.clone(),
             },
             nodes: wanted_count,
             ready: ready_count.min(wanted_count),
-            is_ready: knows_all_members && ready_count > 0 && ready_count >= wanted_count,
+            version: version.map(str::to_owned),
+            bytes,
+            has_no_nodes: knows_all_members && eligible_count == 0,
+            is_ready: knows_all_members && has_one_version && ready_count >= wanted_count,
             states,
         }
     }
+}
+
+/// Describes the download of the node that has the least, of those that know their total.
+fn describe_slowest<'a>(states: impl Iterator<Item = &'a HoldState>) -> String {
+    let downloads = states.filter_map(|state| match *state {
+        HoldState::Working {
+            done,
+            bytes,
+            bytes_per_second,
+        } if bytes > 0 => Some((done, bytes, bytes_per_second)),
+        _ => None,
+    });
+    let Some((done, total, rate)) = downloads.min() else {
+        return "asking its source".to_owned();
+    };
+    if done >= total {
+        return "writing or unpacking".to_owned();
+    }
+    let text = format!(
+        "fetching, at least {} of {}",
+        ByteSize(done),
+        ByteSize(total)
+    );
+    if rate == 0 {
+        return text;
+    }
+    let left = format_duration(Duration::from_secs((total - done).div_ceil(rate)));
+    format!("{text}, {}/s, {left} left", ByteSize(rate))
 }
 
 /// Describes a state. All nodes that are fetching the entry share `working_text`, so that they
@@ -143,7 +185,9 @@ fn describe(state: &HoldState, working_text: &str) -> String {
     match state {
         // `problem` says why the last check for a new revision has failed, or else how the entry
         // could take less disk space.
-        HoldState::Ready { commit, problem } => {
+        HoldState::Ready {
+            commit, problem, ..
+        } => {
             let commit = commit.as_ref().map(|commit| format!(" at {commit}"));
             let problem = problem.as_ref().map(|problem| format!(", but {problem}"));
             format!(
@@ -153,6 +197,7 @@ fn describe(state: &HoldState, working_text: &str) -> String {
             )
         }
         HoldState::Working { .. } => working_text.to_owned(),
+        HoldState::Staged => "has all files, and waits for the other nodes".to_owned(),
         HoldState::Queued => "waiting for an earlier entry".to_owned(),
         HoldState::Failed(reason) | HoldState::Declined(reason) => reason.clone(),
         // The caller leaves out the nodes that are unselected or spare.

@@ -3,17 +3,20 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use darter_common::bucket::{Cloud, parse_endpoint};
+use darter_common::image::{ARTIFACT_SCHEME, ImageReference};
 use darter_common::model::FilePatterns;
 use darter_common::registry::RegistryPath;
 use darter_common::url::{UNCLEAR_HOST_MESSAGE, has_clear_host};
 use darter_config::KEPT_COPIES_MAX;
 use darter_proxy::fetch::{Credentials, FetchError, Fetcher, FileIdentity, PlatformFilter, Source};
+use darter_sources::bucket::{BucketAccess, BucketLogin, BucketSource};
 use darter_swarm::hash::add_field;
 use http::{HeaderMap, HeaderName, HeaderValue, Uri};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
-use crate::order::{Destination, Lifetime, Nodes, Order, UNPACK_WAIT};
+use crate::order::{Destination, Lifetime, Nodes, Order, UNPACK_WAIT, manifest_url};
 use crate::reconciler::Reconciler;
 
 /// Replaces `UNPACK_WAIT` if only the repository's `unpack` setting in the configuration asks for
@@ -29,7 +32,7 @@ pub enum PreheatKind {
     Image,
     /// The file at a URL.
     File,
-    /// The files of a model, named as `hf://ORG/MODEL`.
+    /// The files of a model, named as `hf://ORG/MODEL`, or with `s3://`, `gs://`, `az://` or `oci://`.
     Model,
 }
 
@@ -72,6 +75,15 @@ pub struct PreheatRequest {
     /// The patterns for the files of a model that are skipped.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub exclude: Vec<String>,
+    /// The URL of a bucket's store, if it is not the cloud's own.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub endpoint: Option<String>,
+    /// A bucket's credentials. Without a key, the agent uses its own.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub variables: Option<BucketLogin>,
+    /// Whether the agent may ask the cloud's metadata service for a bucket's credentials.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub metadata_service: bool,
 }
 
 impl PreheatRequest {
@@ -90,11 +102,20 @@ impl PreheatRequest {
             unpack: None,
             include: Vec::new(),
             exclude: Vec::new(),
+            endpoint: None,
+            variables: None,
+            metadata_service: false,
         }
     }
 
-    /// Returns the request's headers. The error says what is wrong with them.
-    pub(super) fn credentials(&self) -> Result<Credentials, String> {
+    /// The error says what is wrong with the request's credentials.
+    pub(super) fn credentials(&self, source: &Source) -> Result<Credentials, String> {
+        if let Source::Bucket(bucket) = source {
+            return Ok(Credentials {
+                bucket: self.bucket_login(bucket)?,
+                ..Credentials::default()
+            });
+        }
         let mut headers = HeaderMap::new();
         for (name, value) in &self.headers {
             let value = value.as_str().ok_or("a header value is not a string")?;
@@ -106,6 +127,22 @@ impl PreheatRequest {
             headers.insert(name, value);
         }
         Ok(headers.into())
+    }
+
+    /// The agent's own credentials go only to the store that its own environment names.
+    fn bucket_login(&self, bucket: &BucketSource) -> Result<BucketLogin, String> {
+        let cloud = bucket.name.cloud;
+        let login = self.variables.clone().unwrap_or_default().portable(cloud);
+        let endpoint = self.endpoint.as_deref().or(login.endpoint());
+        let own = BucketLogin::from_environment(cloud);
+        let without_slash = |url: Option<&str>| url.map(|url| url.trim_end_matches('/').to_owned());
+        if endpoint.is_none() || without_slash(endpoint) == without_slash(own.endpoint()) {
+            return Ok(login.or_environment(cloud));
+        }
+        if self.metadata_service {
+            return Err("a preheat sends the node's identity to no endpoint that it names".into());
+        }
+        Ok(login)
     }
 
     /// Validates the request. The error says what is wrong with it.
@@ -172,6 +209,18 @@ impl PreheatRequest {
                 };
                 Source::File(self.parsed_url()?, identity)
             }
+            PreheatKind::Model if Cloud::of(&self.url).is_some() => Source::Bucket(BucketSource {
+                name: self.url.parse()?,
+                patterns,
+                access: BucketAccess {
+                    endpoint: self.endpoint.as_deref().map(parse_endpoint).transpose()?,
+                    metadata_service: self.metadata_service,
+                },
+            }),
+            PreheatKind::Model if self.url.starts_with(ARTIFACT_SCHEME) => {
+                let name = ImageReference::parse_artifact(&self.url)?;
+                Source::Artifact(manifest_url(fetcher, &name)?, patterns)
+            }
             PreheatKind::Model if fetcher.hub_url().is_none() => {
                 return Err(FetchError::NoHub.to_string());
             }
@@ -212,10 +261,11 @@ pub(super) fn preheat_id(
     request: &PreheatRequest,
     salt: &[u8; 32],
 ) -> String {
-    if request.headers.is_empty() {
+    if request.headers.is_empty() && request.variables.is_none() {
         return id_without_headers.to_owned();
     }
-    let hash_input = serde_json::json!([id_without_headers, request.headers]).to_string();
+    let hash_input =
+        serde_json::json!([id_without_headers, request.headers, request.variables]).to_string();
     blake3::keyed_hash(salt, hash_input.as_bytes()).to_hex()[..32].to_owned()
 }
 
@@ -236,6 +286,8 @@ pub(super) fn id_without_headers(request: &PreheatRequest, unpacks: bool) -> Str
         .chain(options)
         .chain(nodes)
         .chain(unpacks.then_some("unpack"))
+        .chain(request.endpoint.as_deref())
+        .chain(request.metadata_service.then_some("metadata service"))
     {
         add_field(&mut hasher, field.as_bytes());
     }

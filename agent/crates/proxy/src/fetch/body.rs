@@ -11,6 +11,7 @@ use darter_common::url::redact;
 use darter_hub::revision::RevisionFile;
 use darter_upstream::FileVersion;
 use futures_util::TryStreamExt as _;
+use futures_util::stream::{self, BoxStream};
 use http::header::CONTENT_TYPE;
 use http::{Response, StatusCode, Uri};
 use http_body_util::{BodyDataStream, BodyExt as _};
@@ -51,6 +52,12 @@ impl ItemBody {
                 && !name_allows_html(&item.url),
             chunks: response.into_body().into_data_stream(),
         }
+    }
+
+    /// Returns the results of [`Self::next_chunk`].
+    pub fn into_chunks(self) -> BoxStream<'static, Result<Bytes, FetchError>> {
+        let next = async |mut body: Self| Ok(body.next_chunk().await?.map(|chunk| (chunk, body)));
+        Box::pin(stream::try_unfold(self, next))
     }
 
     /// Returns the next chunk, or `None` at the end.

@@ -5,6 +5,8 @@ use std::time::Duration;
 use darter_common::readable::ByteSize;
 use darter_common::url::{redact, redact_urls_in};
 use darter_hub::revision::{RateLimited, RevisionError};
+use darter_sources::artifact::ArtifactError;
+use darter_sources::bucket::BucketError;
 use http::{StatusCode, Uri};
 
 /// Limit on the characters that are shown of an upstream's error text.
@@ -47,6 +49,10 @@ pub enum FetchError {
     /// The model hub's listing of a model's files cannot be used.
     #[error(transparent)]
     Revision(#[from] RevisionError),
+    #[error(transparent)]
+    Bucket(#[from] BucketError),
+    #[error(transparent)]
+    Artifact(#[from] ArtifactError),
     /// The source is a model.
     #[error("this agent has no hub: endpoints.hf is null")]
     NoHub,
@@ -61,16 +67,22 @@ impl FetchError {
     /// because it may be a sign-in page.
     #[must_use]
     pub fn is_refusal(&self) -> bool {
-        match self {
-            Self::Status { status, .. } => matches!(status.as_u16(), 401 | 403 | 404 | 451),
-            error => matches!(error, Self::NotTheRequestedFile { .. }),
-        }
+        matches!(self.status(), Some(401 | 403 | 404 | 451))
+            || matches!(self, Self::NotTheRequestedFile { .. })
     }
 
     /// Returns whether the upstream has answered 401 or 403.
     #[must_use]
     pub fn is_access_denied(&self) -> bool {
-        matches!(self, Self::Status { status, .. } if matches!(status.as_u16(), 401 | 403))
+        matches!(self.status(), Some(401 | 403))
+    }
+
+    fn status(&self) -> Option<u16> {
+        match self {
+            Self::Status { status, .. } => Some(status.as_u16()),
+            Self::Bucket(error) => error.status().map(u16::from),
+            _ => None,
+        }
     }
 
     /// Returns whether the upstream is down or rate-limited, so that a later request may succeed.
@@ -79,6 +91,7 @@ impl FetchError {
     pub fn is_outage_or_rate_limit(&self) -> bool {
         match self {
             Self::Status { status, .. } => darter_hub::revision::is_outage_or_rate_limit(*status),
+            Self::Bucket(error) => error.is_outage(),
             error => matches!(error, Self::ResponseEndedEarly { .. }),
         }
     }

@@ -105,10 +105,12 @@ pub(super) async fn list(
     }
     let item = |(digest, size): (Digest, Option<u64>)| {
         Some(RevisionFile {
-            path: digest.to_string(),
-            url: sibling_url(url, Resource::Blob(digest))?,
             size,
             digest: Some(digest),
+            ..RevisionFile::new(
+                digest.to_string(),
+                sibling_url(url, Resource::Blob(digest))?,
+            )
         })
     };
     let items: Option<_> = blobs.into_iter().map(item).collect();

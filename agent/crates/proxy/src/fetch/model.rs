@@ -6,7 +6,7 @@
 
 mod api;
 
-use darter_common::model::{FilePatterns, Model};
+use darter_common::model::{FilePatterns, Model, is_commit};
 use darter_common::url::redact;
 use darter_hub::revision::{HubApi as _, HubRepository, RevisionError, next_page};
 use darter_upstream::content_range;
@@ -14,7 +14,7 @@ use http::header::RANGE;
 use http::{HeaderValue, Method, StatusCode, Uri};
 use hyper::body::Body as _;
 
-use self::api::{ClusterCachedHubApi, is_commit};
+use self::api::ClusterCachedHubApi;
 use super::body::is_html_page;
 use super::error::FetchError;
 use super::session::{Session, status_error};

@@ -6,15 +6,19 @@ use bytes::Bytes;
 use darter_common::image::MANIFEST_BYTES_MAX;
 use darter_common::registry::{Resource, sibling_url};
 use darter_hub::revision::{Revision, RevisionFile};
+use darter_sources::bucket::BucketSource;
+use futures_util::FutureExt as _;
 use http::{Method, StatusCode, Uri};
+use tokio::sync::OnceCell;
 
 use super::body::ItemBody;
+use super::bucket::ListedBucket;
 use super::error::FetchError;
 use super::fetcher::Fetcher;
-use super::image;
 use super::model::HubModel;
 use super::session::{Session, status_error};
 use super::source::{Credentials, Destination, Listing, Source};
+use super::{artifact, image};
 use crate::client_request::{FileHints, split_filter};
 
 /// One caller's fetch of one source. The upstream authorizes it like any client's, and the same
@@ -22,6 +26,7 @@ use crate::client_request::{FileHints, split_filter};
 pub struct Fetch {
     session: Session,
     source: Source,
+    bucket: OnceCell<ListedBucket>,
 }
 
 impl Fetch {
@@ -38,6 +43,7 @@ impl Fetch {
         Self {
             session: Session::new(fetcher, credentials, hints),
             source,
+            bucket: OnceCell::new(),
         }
     }
 
@@ -52,9 +58,9 @@ impl Fetch {
         self.session.has_got_stale_response()
     }
 
-    /// Returns the version that the source names now: an image's digest or a model's commit.
-    /// Returns `None` for a file, and if the upstream names none. `known_item` is the path of an
-    /// item of an earlier version.
+    /// Returns the version that the source names now: a manifest's digest, a model's commit, or the
+    /// hash of a bucket's listing. Returns `None` for a file, and if the upstream names none.
+    /// `known_item` is the path of an item of an earlier version.
     pub async fn current_version(
         &self,
         known_item: Option<&str>,
@@ -70,29 +76,54 @@ impl Fetch {
                     .await
             }
             Source::File(..) => Ok(None),
+            Source::Bucket(source) => Ok(self.bucket(source).await?.revision.commit.clone()),
+            Source::Artifact(url, patterns) => match image::digest(&self.session, url).await? {
+                Some(digest) => Ok(Some(digest.to_string())),
+                None => Ok(artifact::list(&self.session, url, patterns).await?.commit),
+            },
         }
     }
 
     /// Lists the items of a `version` that [`Self::current_version`] has returned, even if the tag
     /// or branch has moved since. Without one, it lists what the source names now.
     pub async fn list(&self, version: Option<&str>) -> Result<Listing, FetchError> {
-        match &self.source {
+        let at_version = |url: &Uri| {
+            let digest = version.and_then(|version| version.parse().ok());
+            let by_digest =
+                digest.and_then(|digest| sibling_url(url, Resource::ManifestByDigest(digest)));
+            by_digest.unwrap_or_else(|| url.clone())
+        };
+        let session = &self.session;
+        let revision = match &self.source {
             Source::Image(url, platform) => {
-                let digest = version.and_then(|version| version.parse().ok());
-                let by_digest =
-                    digest.and_then(|digest| sibling_url(url, Resource::ManifestByDigest(digest)));
-                image::list(&self.session, by_digest.as_ref().unwrap_or(url), platform).await
+                return image::list(session, &at_version(url), platform).await;
             }
             Source::Model(model, patterns) => {
-                HubModel::new(&self.session, model)?
-                    .list(version, patterns)
-                    .await
+                return HubModel::new(session, model)?.list(version, patterns).await;
             }
-            Source::File(url, _) => Ok(Listing {
-                items: Revision::from_url(url).files().to_vec(),
-                ..Listing::default()
-            }),
+            Source::File(url, _) => &Revision::from_url(url),
+            Source::Bucket(source) => &self.bucket(source).await?.revision,
+            Source::Artifact(url, patterns) => {
+                &artifact::list(session, &at_version(url), patterns).await?
+            }
+        };
+        Ok(Listing {
+            items: revision.files().to_vec(),
+            ..Listing::default()
+        })
+    }
+
+    /// Fails if a bucket has changed since it was listed. The versions of other sources cannot.
+    pub async fn confirm_listing(&self) -> Result<(), FetchError> {
+        match self.bucket.get() {
+            Some(bucket) => bucket.confirm().await,
+            None => Ok(()),
         }
+    }
+
+    async fn bucket(&self, source: &BucketSource) -> Result<&ListedBucket, FetchError> {
+        let list = || ListedBucket::new(&self.session, source).boxed();
+        self.bucket.get_or_try_init(list).await
     }
 
     /// Has the hub authorize a model's `version` that the node has already, by its largest file.
@@ -128,9 +159,13 @@ impl Fetch {
     ) -> Result<ItemBody, FetchError> {
         let mut request = self.session.request(Method::GET, &item.url);
         request.waits_for_slow_disk = destination == Destination::Cache;
-        let reply = match self.source {
+        let reply = match &self.source {
             // The agent has no credentials for another registry, to which a blob may redirect.
-            Source::Image(..) => self.session.send(&request).await?,
+            Source::Image(..) | Source::Artifact(..) => self.session.send(&request).await?,
+            Source::Bucket(source) => {
+                let bucket = self.bucket(source).await?;
+                bucket.get(&self.session, item, request).await?
+            }
             Source::Model(..) | Source::File(..) => self.session.get_file(request).await?,
         };
         match reply.response.status() {

@@ -34,7 +34,7 @@ const ERROR_PAGE_BYTES_MAX: usize = 1 << 20;
 
 pub(super) struct Session {
     pub(super) fetcher: Arc<Fetcher>,
-    credentials: Credentials,
+    pub(super) credentials: Credentials,
     hints: FileHints,
     /// Whether the registry has asked for a token, which all later requests then get at once.
     needs_token: AtomicBool,
@@ -53,7 +53,7 @@ impl Session {
     }
 
     pub(super) fn has_credentials(&self) -> bool {
-        self.credentials.0.contains_key(AUTHORIZATION)
+        self.credentials.headers.contains_key(AUTHORIZATION)
     }
 
     pub(super) fn has_got_stale_response(&self) -> bool {
@@ -63,7 +63,7 @@ impl Session {
     pub(super) fn request(&self, method: Method, url: &Uri) -> OwnRequest {
         OwnRequest {
             hints: self.hints.clone(),
-            ..OwnRequest::new(method, url.clone(), self.credentials.0.clone())
+            ..OwnRequest::new(method, url.clone(), self.credentials.headers.clone())
         }
     }
 

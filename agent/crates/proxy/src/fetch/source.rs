@@ -10,6 +10,7 @@ use darter_common::registry::RegistryPath;
 use darter_common::url::redact;
 use darter_hub::revision::RevisionFile;
 use darter_images::ImageName;
+use darter_sources::bucket::{BucketLogin, BucketSource};
 use darter_tracker::TaskId;
 use http::{HeaderMap, Uri};
 
@@ -24,9 +25,18 @@ pub enum Source {
     /// The selected files of a model on the agent's hub.
     Model(Model, FilePatterns),
     File(Uri, FileIdentity),
+    Bucket(BucketSource),
+    /// The selected files of an artifact, by the URL of its manifest.
+    Artifact(Uri, FilePatterns),
 }
 
 impl Source {
+    /// Returns whether its items are the files of a folder, which has a version as a whole.
+    #[must_use]
+    pub fn is_versioned_folder(&self) -> bool {
+        !matches!(self, Self::Image(..) | Self::File(..))
+    }
+
     #[must_use]
     pub fn image_name(&self) -> Option<ImageName> {
         let Self::Image(url, _) = self else {
@@ -40,7 +50,10 @@ impl Source {
 impl fmt::Display for Source {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Image(url, _) | Self::File(url, _) => f.write_str(&redact(url)),
+            Self::Image(url, _) | Self::File(url, _) | Self::Artifact(url, _) => {
+                f.write_str(&redact(url))
+            }
+            Self::Bucket(bucket) => bucket.name.fmt(f),
             Self::Model(model, _) => model.fmt(f),
         }
     }
@@ -55,14 +68,20 @@ pub struct FileIdentity {
     pub identifier: String,
 }
 
-/// The headers that a caller has for a source's server, and for no other. Without any, an image is
-/// fetched with the node identity, if there is one.
+/// What a caller has for a source's server, and for no other. Without any headers, an image or an
+/// artifact is fetched with the node identity, if there is one.
 #[derive(Clone, Default)]
-pub struct Credentials(pub(super) HeaderMap);
+pub struct Credentials {
+    pub headers: HeaderMap,
+    pub bucket: BucketLogin,
+}
 
 impl From<HeaderMap> for Credentials {
     fn from(headers: HeaderMap) -> Self {
-        Self(headers)
+        Self {
+            headers,
+            ..Self::default()
+        }
     }
 }
 
@@ -78,7 +97,7 @@ pub enum Destination {
 /// One version of a source.
 #[derive(Default)]
 pub struct Listing {
-    /// An image's blobs, or the files of a model, or the one file.
+    /// An image's blobs, or the files of a folder, or the one file.
     pub items: Vec<RevisionFile>,
     /// An image's indexes and manifests, in the order in which containerd prefers them.
     pub manifests: Vec<Manifest>,

@@ -38,7 +38,9 @@ pub(crate) fn for_version(
     length: Option<u64>,
 ) -> Option<TaskId> {
     let cache_control = CacheControl::from_headers(response);
-    if cache_control.no_store || cache_control.is_private {
+    // Google Cloud Storage calls each object private that is not public.
+    let is_object = hints.object_bytes.is_some();
+    if cache_control.no_store || cache_control.is_private && !is_object {
         return None;
     }
     let digest = length.and(hints.digest);
@@ -66,6 +68,9 @@ pub(crate) fn for_version(
     }
     let length = length.unwrap_or_default();
     let mut name = NameHasher::for_version(&url, hints, version, length);
+    if is_object {
+        name.add_field(b"object");
+    }
     // `headers_to_hash_or_seal` shows a delegation as an `Authorization` header, so that `Vary:
     // Authorization` covers it too.
     name.add_varying_headers(&request.headers_to_hash_or_seal(), response)?;

@@ -7,6 +7,7 @@
 //! must itself redirect the client to a URL whose content cannot change: the file's URL at the
 //! commit.
 
+pub(super) use darter_common::model::is_commit;
 use darter_common::quirks::{Quirk, Quirks};
 use http::header::{ACCEPT_ENCODING, AUTHORIZATION, HeaderMap, HeaderName, RANGE};
 use http::{Method, Uri};
@@ -155,11 +156,6 @@ fn resumes_at_redirect_target(
         && request_headers
             .get(ACCEPT_ENCODING)
             .is_some_and(|coding| coding == "identity")
-}
-
-/// Returns whether a revision is a full commit hash, as opposed to a branch or a tag.
-pub(super) fn is_commit(revision: &str) -> bool {
-    revision.len() == 40 && revision.bytes().all(|byte| byte.is_ascii_hexdigit())
 }
 
 #[cfg(test)]

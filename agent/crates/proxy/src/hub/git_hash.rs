@@ -11,6 +11,8 @@ use std::time::Duration;
 use aws_lc_rs::digest::{Context, SHA1_FOR_LEGACY_USE_ONLY};
 use bytes::Bytes;
 use darter_exchange::pull::{BlobRequest, CorruptionEvidence, ReadIntent};
+use darter_swarm::hash::add_field;
+use darter_tracker::TaskId;
 use darter_upstream::{Upstream, UpstreamRequest};
 use futures_util::{Stream, TryStreamExt as _};
 use http::header::ETAG;
@@ -23,6 +25,7 @@ use super::file_url;
 use super::metadata::HubFile;
 use super::requests::whole_unconditional_request;
 use crate::adapter::{Content, Services};
+use crate::authorize::Repository;
 use crate::file::ends::{self, Comparison};
 
 /// How long a client waits for the check before the hub serves it. huggingface_hub gives up after
@@ -42,27 +45,49 @@ impl GitHash {
     /// Returns `None` if the file's entity tag is no such hash. A mirror may use the commit as one.
     pub(super) fn of(file: &HubFile) -> Option<Self> {
         let tag = file.headers.get(ETAG)?.to_str().ok()?.trim_matches('"');
+        Self::new(tag, file.length).filter(|_| file_url::named_commit(&file.headers) != Some(tag))
+    }
+
+    pub(super) fn new(tag: &str, length: u64) -> Option<Self> {
         let is_hash = tag.len() == 40 && tag.bytes().all(|byte| byte.is_ascii_hexdigit());
-        (is_hash && file_url::named_commit(&file.headers) != Some(tag)).then(|| Self {
+        is_hash.then(|| Self {
             expected: tag.to_ascii_lowercase(),
-            length: file.length,
+            length,
         })
     }
 
-    /// Calls `accept` if `body` is the file. After a mismatch, that is decided in the background.
-    pub(super) fn accept_if_right(
+    /// Returns the task of the file at `path`. It follows from any listing that has the file, so no
+    /// fact records it, and all commits share it.
+    pub(super) fn task(&self, repository: &Repository, path: &str) -> TaskId {
+        let scope = repository.fact_scope();
+        let path = path.trim_start_matches('/');
+        let mut name = blake3::Hasher::new_derive_key("darter: a hub's file by git's hash");
+        for field in [&scope.server, &scope.repository, path, &self.expected] {
+            add_field(&mut name, field.as_bytes());
+        }
+        name.update(&self.length.to_le_bytes());
+        TaskId::file(name.finalize().into())
+    }
+
+    pub(super) fn matches(&self, body: &[u8]) -> bool {
+        self.hash_of(body) == self.expected
+    }
+
+    fn hash_of(&self, body: &[u8]) -> String {
+        let mut hasher = self.hasher();
+        hasher.update(body);
+        hex(hasher)
+    }
+
+    /// Calls `accept` in the background if the hub repeats a `body` that does not match.
+    pub(super) fn accept_if_repeated(
         self,
         body: &[u8],
         upstream: Arc<Upstream>,
         request: UpstreamRequest,
         accept: impl FnOnce() + Send + 'static,
     ) {
-        let mut hasher = self.hasher();
-        hasher.update(body);
-        let hash = hex(hasher);
-        if hash == self.expected {
-            return accept();
-        }
+        let hash = self.hash_of(body);
         let compare = async move {
             if self.hash_at_hub(&upstream, &request).await == Some(hash) {
                 accept();

@@ -17,6 +17,7 @@ use http::Uri;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
+use super::commit_grants::CommitGrants;
 use super::file_url;
 use super::metadata::HubFile;
 use super::prepare::OutagePreparation;
@@ -40,6 +41,7 @@ const LISTINGS_IN_MEMORY_MAX: usize = 8;
 pub(crate) struct HubGrants {
     /// Files by their URL and the client's credentials.
     files: Mutex<GrantCache<(Uri, CredentialHash), HubFile>>,
+    pub(super) commits: CommitGrants,
     /// The preparations that have started within the last `PREPARATION_INTERVAL`, by repository,
     /// commit and credentials.
     prepared: Arc<Expiring<(String, String, CredentialHash)>>,
@@ -53,6 +55,7 @@ impl HubGrants {
     pub(crate) fn new(built_in_limits: &BuiltInLimits) -> Self {
         Self {
             files: Mutex::new(GrantCache::new(built_in_limits.hub_grants_max)),
+            commits: CommitGrants::default(),
             prepared: Arc::new(Expiring::new(
                 built_in_limits.hub_grants_max,
                 PREPARATION_INTERVAL,
@@ -142,6 +145,7 @@ impl HubGrants {
     /// `/resolve/`.
     pub(super) fn revoke(&self, repository: &str, request: &UpstreamRequest) {
         let revoked_credentials = request.credential_hash();
+        self.commits.revoke(repository, &revoked_credentials);
         lock(&self.files).revoke(|(url, credentials), _| {
             *credentials == revoked_credentials && file_url::repository(url.path()) == repository
         });

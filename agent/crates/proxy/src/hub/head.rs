@@ -85,6 +85,9 @@ impl HubRequest<'_> {
                 }
                 // `grants` caches the file's whole description, even if `is_granted` is false.
                 self.grants.insert(upstream_request, &file);
+                if file.redirects_to_storage {
+                    self.grant_commit(&file);
+                }
                 if let Some(hub_facts) = &self.hub_facts {
                     hub_facts.record_file(&file);
                 }

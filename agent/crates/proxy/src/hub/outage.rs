@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use darter_common::clock::WallTime;
+use darter_common::hash::sha256;
 use darter_facts::fact::{Fact, FactValue, SavedResponse, Subject};
 use darter_tracker::TaskId;
 use darter_upstream::UpstreamRequest;
@@ -214,26 +215,57 @@ impl HubFacts {
         file: &HubFile,
         response: Response<ResponseBody>,
     ) -> Response<ResponseBody> {
-        let repository = self.repository.clone();
         let file = file.clone();
         let upstream = services.upstream.clone();
-        documents::save_while_streaming(services, &repository, response, move |saved| {
-            let Some((mut saved, body)) =
-                saved.ok().filter(|(saved, _)| saved.length == file.length)
-            else {
+        let blobs = services.blobs.clone();
+        let headers = response.headers().clone();
+        documents::copy_while_streaming(services, response, move |body, _| {
+            let body = documents::decode(body, &headers).ok();
+            let Some(body) = body.filter(|body| body.len() as u64 == file.length) else {
                 return;
             };
-            // A stale response takes its headers from the file's description.
-            saved.headers.clear();
-            let hash = GitHash::of(&file);
-            let request = whole_unconditional_request(&self.request, file.url.clone());
             self.record_read_grant(&file);
+            let hash = GitHash::of(&file);
+            let is_as_listed = file.digest == Some(sha256(&body))
+                || hash.as_ref().is_some_and(|hash| hash.matches(&body));
+            if is_as_listed || body.is_empty() {
+                if let Some(task) = self.task_of_small_file(&file).filter(|_| !body.is_empty()) {
+                    blobs.store_in_background(task, body);
+                }
+                return;
+            }
+            // A mirror has tags of its own, so only a fact can say where the bytes are. A stale
+            // response takes its headers from the file's description.
+            let saved = documents::store(&blobs, &self.repository, &HeaderMap::new(), body.clone());
+            let request = whole_unconditional_request(&self.request, file.url.clone());
             let record = move || self.record_response(self.body_subject(&file), saved);
             match hash {
-                Some(hash) => hash.accept_if_right(body, upstream, request, record),
+                Some(hash) => hash.accept_if_repeated(&body, upstream, request, record),
                 None => record(),
             }
         })
+    }
+
+    /// Returns the task that follows from the hash of a file that is too short for the swarm.
+    pub(super) fn task_of_small_file(&self, file: &HubFile) -> Option<TaskId> {
+        match file.digest {
+            Some(digest) => documents::task(&self.repository, digest, file.length),
+            None => self.task_by_git_hash(file),
+        }
+    }
+
+    /// Returns whether the hub has redirected the request to a repository with another name.
+    pub(super) fn is_renamed(&self, file: &HubFile) -> bool {
+        file_url::repository(file.url.path()) != self.resource.repository_url_path
+    }
+
+    pub(super) fn task_by_git_hash(&self, file: &HubFile) -> Option<TaskId> {
+        let HubItem::File(path) = &self.resource.item else {
+            return None;
+        };
+        // An unknown parameter may select other bytes.
+        let hash = GitHash::of(file).filter(|_| self.resource.query.is_some())?;
+        Some(hash.task(&self.repository, path))
     }
 
     /// Records which task has the bytes of a file whose SHA-256 is unknown, once the whole file has

@@ -5,7 +5,7 @@ use std::ops::ControlFlow;
 use darter_upstream::{UpstreamError, UpstreamRequest, follow_chain};
 use http::{Method, Uri};
 
-use super::resource::HubResource;
+use super::resource::{HubItem, HubResource};
 use crate::adapter::Services;
 use crate::endpoint::Endpoint;
 use crate::forward::UpstreamResponse;
@@ -21,7 +21,7 @@ pub(super) async fn follow(
     request: &mut UpstreamRequest,
     upstream_response: UpstreamResponse,
 ) -> Result<UpstreamResponse, Failure> {
-    // Only the repository's name may change. Any other redirect is left to the client.
+    // A redirect to another resource is left to the client.
     let is_same_resource = |url: &Uri| {
         let Some(mut target) = HubResource::parse(hub, url) else {
             return false;
@@ -29,6 +29,12 @@ pub(super) async fn follow(
         target
             .repository_url_path
             .clone_from(&resource.repository_url_path);
+        // The mirror olah redirects a listing to the same path with a final slash.
+        if let (HubItem::Tree(path), HubItem::Tree(wanted)) = (&mut target.item, &resource.item)
+            && path.strip_suffix('/') == Some(wanted)
+        {
+            path.pop();
+        }
         target == *resource
     };
     let send = |(mut request, response): (UpstreamRequest, UpstreamResponse)| async move {

@@ -8,9 +8,12 @@
 //! It reads the listing from the cluster even while the hub is up, because a commit never changes.
 //! A cluster of any size thus calls the hub's API once for each page of the listing.
 
+use darter_common::hash::sha256;
 use darter_config::WhenRegistryDown;
+use darter_hub::revision::RevisionFile;
 use darter_tracker::{Digest, TaskId};
 
+use super::git_hash::GitHash;
 use super::resource::HubItem;
 use super::stale::StaleContent;
 use super::{HubRequest, file_url};
@@ -35,6 +38,16 @@ impl HubDocuments {
     #[must_use]
     pub fn task(&self, sha256: Digest, length: u64) -> Option<TaskId> {
         documents::task(&self.0, sha256, length)
+    }
+
+    /// Returns the task of a file that is too short for the swarm, or `None` if it is empty.
+    #[must_use]
+    pub fn task_of_small_file(&self, file: &RevisionFile, bytes: &[u8]) -> Option<TaskId> {
+        let length = bytes.len() as u64;
+        match file.tag.as_ref().and_then(|tag| GitHash::new(tag, length)) {
+            Some(hash) if length > 0 && hash.matches(bytes) => Some(hash.task(&self.0, &file.path)),
+            _ => self.task(sha256(bytes), length),
+        }
     }
 }
 

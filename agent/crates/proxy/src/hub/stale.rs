@@ -12,24 +12,30 @@
 //! hub's headers for it, such as its length and its digest. A *revision* is the branch, tag or
 //! commit that a request names.
 
+use std::collections::BTreeMap;
+
 use bytes::Bytes;
 use darter_common::clock::WallTime;
 use darter_config::WhenRegistryDown;
+use darter_exchange::pull::BlobRequest;
 use darter_facts::access::{Reach, RequiredGrant, may_serve};
 use darter_facts::fact::{Fact, FactValue, SavedResponse, Subject};
+use darter_hub::revision::FILES_MAX;
 use darter_tracker::TaskId;
 use futures_util::TryStreamExt as _;
-use http::header::{CONTENT_LENGTH, ETAG, LOCATION};
+use http::header::LOCATION;
 use http::{HeaderMap, HeaderValue, StatusCode};
+use serde_json::Value;
 use tokio::sync::Semaphore;
 
-use super::description;
 use super::file_url::{self, COMMIT_HEADER};
-use super::metadata::{ENTRY_NOT_FOUND_CODE, ERROR_CODE_HEADER, HubFile, parse_file};
+use super::git_hash::GitHash;
+use super::metadata::{ENTRY_NOT_FOUND_CODE, ERROR_CODE_HEADER, HubFile};
 use super::outage::HubFacts;
 use super::refs::HubRefs;
 use super::resource::{ALL_FILES_CLASS, DEFAULT_BRANCH, DESCRIPTION_QUERIES, HubItem};
-use super::tree::{FIRST_PAGE_QUERY, NextPage, SearchKind, SearchResult, TreeSearch};
+use super::tree::{FIRST_PAGE_QUERY, ListedFile, NextPage, SearchKind, SearchResult, TreeSearch};
+use super::{description, task_for_digest};
 use crate::adapter::Services;
 use crate::client_request::ClientRequest;
 use crate::documents;
@@ -52,7 +58,7 @@ pub(crate) struct StaleHubResponse {
 pub(super) enum StaleContent {
     /// A 404 with these headers.
     Absent(HeaderMap),
-    /// A file's description, and where its bytes are. The location is `None` if no fact has it, or
+    /// A file's description, and where its bytes are. The location is `None` if it is unknown, or
     /// if it was not looked up. A saved description needs no lookup for a `HEAD`, nor for a file
     /// that has a digest and at least `SWARM_FILE_BYTES_MIN` bytes, because the digest then names
     /// its task.
@@ -65,8 +71,10 @@ pub(super) enum StaleContent {
 
 /// The place where the cluster has a file's bytes.
 pub(super) enum FileBodyLocation {
-    /// The file has no bytes.
-    Empty,
+    /// The file is small, and has been read already.
+    Memory(Bytes),
+    /// The file's task follows from its hash.
+    NamedByHash,
     /// The file is small, and was saved as a response (`crate::documents`).
     Document(SavedResponse),
     /// The file is shared as this task.
@@ -300,11 +308,8 @@ impl StaleSearch<'_> {
             }
             SearchResult::Folder(entries) => self.composed_json(entries),
             SearchResult::File(listed) => {
-                headers.insert(ETAG, listed.etag.try_into().ok()?);
-                headers.insert(CONTENT_LENGTH, listed.length.into());
-                let mut file = parse_file(self.client_request.url(), &headers)?;
-                file.digest = listed.digest;
-                // The file is described only if a fact also says where its bytes are. Otherwise a
+                let file = listed.describe(self.client_request.url(), commit)?;
+                // The file is described only if the cluster has its bytes. Otherwise a
                 // HEAD would succeed and the following GET would fail. A client falls back to its
                 // local copy after a failed HEAD, but not after a failed GET.
                 let location = self.file_body_location(&file).await?;
@@ -370,6 +375,34 @@ impl StaleSearch<'_> {
         commit: &str,
         mut search: TreeSearch<'_>,
     ) -> Option<SearchResult> {
+        self.scan_listing(commit, |page| search.scan_page(page))
+            .await?;
+        search.finish()
+    }
+
+    /// Returns the files in the listing by their paths, if the cluster has all its pages.
+    pub(super) async fn listed_files(&self, commit: &str) -> Option<BTreeMap<String, ListedFile>> {
+        let mut files = BTreeMap::new();
+        let add_page = |page: &[u8]| {
+            for entry in serde_json::from_slice::<Vec<Value>>(page).ok()? {
+                if entry["type"] != "directory" {
+                    files.insert(
+                        entry["path"].as_str()?.to_owned(),
+                        ListedFile::parse(&entry)?,
+                    );
+                }
+            }
+            (files.len() <= FILES_MAX).then_some(())
+        };
+        self.scan_listing(commit, add_page).await?;
+        Some(files)
+    }
+
+    async fn scan_listing(
+        &self,
+        commit: &str,
+        mut scan_page: impl FnMut(&[u8]) -> Option<()>,
+    ) -> Option<()> {
         let mut query = FIRST_PAGE_QUERY.to_owned();
         let mut pages = Vec::new();
         loop {
@@ -387,28 +420,51 @@ impl StaleSearch<'_> {
         }
         let _permit = self.listing_permits.acquire().await.ok()?;
         for page in pages {
-            search.scan_page(&self.read_body(&page).await?)?;
+            scan_page(&self.read_body(&page).await?)?;
         }
-        search.finish()
+        Some(())
     }
 
     async fn file_body_location(&self, file: &HubFile) -> Option<FileBodyLocation> {
         if file.length == 0 {
-            return Some(FileBodyLocation::Empty);
+            return Some(FileBodyLocation::Memory(Bytes::new()));
         }
         let fact = self
             .hub_facts
             .fetch_from_members(self.hub_facts.body_subject(file))
             .await;
-        match fact.value()? {
-            FactValue::Response(saved) if saved.length == file.length => {
+        match fact.value() {
+            Some(FactValue::Response(saved)) if saved.length == file.length => {
                 Some(FileBodyLocation::Document((**saved).clone()))
             }
-            FactValue::Blob(digest, length) if *length == file.length => {
+            Some(FactValue::Blob(digest, length)) if *length == file.length => {
                 Some(FileBodyLocation::Task(TaskId::blob(*digest)))
             }
-            _ => None,
+            _ => self.location_by_hash(file).await,
         }
+    }
+
+    /// Looks for the task that follows from the file's hash.
+    async fn location_by_hash(&self, file: &HubFile) -> Option<FileBodyLocation> {
+        let is_small = file.length < SWARM_FILE_BYTES_MIN;
+        let task = match file.digest {
+            _ if is_small => self.hub_facts.task_of_small_file(file),
+            Some(digest) => task_for_digest(self.hub, &file.url, digest),
+            None => self.hub_facts.task_by_git_hash(file),
+        };
+        let upstream_request = self.client_request.upstream_request.clone();
+        let request = BlobRequest {
+            range: if is_small { 0 } else { file.length - 1 }..file.length,
+            is_file: true,
+            ..BlobRequest::whole(task?, file.length, upstream_request)
+        };
+        let bytes = self.services.blobs.clone().read_if_cached(request);
+        let bytes = bytes.await.ok()??;
+        if !is_small {
+            return Some(FileBodyLocation::NamedByHash);
+        }
+        let is_right = GitHash::of(file).is_none_or(|hash| hash.matches(&bytes));
+        is_right.then(|| FileBodyLocation::Memory(bytes.into()))
     }
 
     /// Returns the hub's last list of branches and tags, updated with the newest known commits.

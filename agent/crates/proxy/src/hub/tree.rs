@@ -5,10 +5,12 @@
 use std::collections::BTreeMap;
 
 use darter_tracker::Digest;
-use http::HeaderMap;
-use http::header::LINK;
+use http::header::{CONTENT_LENGTH, ETAG, LINK};
+use http::{HeaderMap, Uri};
 use serde_json::{Value, json};
 
+use super::file_url::COMMIT_HEADER;
+use super::metadata::{HubFile, parse_file};
 use super::resource::canonical_query;
 use crate::documents::DOCUMENT_BYTES_MAX;
 
@@ -76,6 +78,32 @@ pub(super) struct ListedFile {
     pub(super) digest: Option<Digest>,
 }
 
+impl ListedFile {
+    pub(super) fn parse(entry: &Value) -> Option<Self> {
+        // `oid` is an object ID: the content's SHA-256 for a file in Git LFS, and otherwise the hash
+        // of the Git blob.
+        let sha256 = entry["lfs"]["oid"].as_str();
+        Some(Self {
+            etag: sha256.or(entry["oid"].as_str())?.to_owned(),
+            length: entry["size"].as_u64()?,
+            digest: sha256.and_then(|hex| format!("sha256:{hex}").parse().ok()),
+        })
+    }
+
+    /// Returns what the hub would say about the file at `url`.
+    pub(super) fn describe(&self, url: &Uri, commit: &str) -> Option<HubFile> {
+        let headers = HeaderMap::from_iter([
+            (COMMIT_HEADER, commit.try_into().ok()?),
+            (ETAG, self.etag.as_str().try_into().ok()?),
+            (CONTENT_LENGTH, self.length.into()),
+        ]);
+        Some(HubFile {
+            digest: self.digest,
+            ..parse_file(url, &headers)?
+        })
+    }
+}
+
 /// A search for one path.
 pub(super) struct TreeSearch<'a> {
     path: &'a str,
@@ -129,14 +157,7 @@ impl<'a> TreeSearch<'a> {
             if entry["type"] == "directory" {
                 self.update_folder(path, |folder| folder.has_own_entry = true);
             } else if self.search_kind == SearchKind::File && path == self.path {
-                // `oid` is an object ID: the content's SHA-256 for a file in Git LFS, and otherwise
-                // the hash of the Git blob.
-                let sha256 = entry["lfs"]["oid"].as_str();
-                self.file = Some(ListedFile {
-                    etag: sha256.or(entry["oid"].as_str())?.to_owned(),
-                    length: entry["size"].as_u64()?,
-                    digest: sha256.and_then(|hex| format!("sha256:{hex}").parse().ok()),
-                });
+                self.file = Some(ListedFile::parse(&entry)?);
             }
             let is_match = match self.search_kind {
                 SearchKind::File => false,

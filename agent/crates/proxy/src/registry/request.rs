@@ -387,6 +387,7 @@ impl<'a> RegistryRequest<'a> {
                 // bytes that do not match the digest may be the registry's sign-in page, and not a
                 // damaged blob.
                 is_confirmed: self.has_no_query_string() && granted_at.is_some(),
+                is_file: client_request.hints.is_named_as_file,
             },
             upstream_request: client_request.upstream_request.clone(),
             // The intent is what the client's headers say about its purpose, such as `no-cache`.

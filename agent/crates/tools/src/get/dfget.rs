@@ -460,7 +460,8 @@ impl Dfget {
                 TransferEvent::Restarted | TransferEvent::Resumed(_) => {}
             }
         };
-        let fetch = progress.draw_during(context.fetch(&source.url, target, meter, &on_event));
+        let request = context.request_for(&source.url);
+        let fetch = progress.draw_during(context.fetch(&request, target, meter, &on_event));
         match run_interruptibly(fetch, self.options.timeout).await {
             Ok(Ok(fetched)) => Ok((fetched.bytes, reason_code(fetched.bypass))),
             Ok(Err(failure)) => Err(DfgetError::from(&failure)),

@@ -3,6 +3,7 @@
 //! A local file is skipped if it has the same length and modification time as at the upstream.
 
 use std::collections::{BTreeSet, VecDeque};
+use std::fmt::Display;
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -63,7 +64,7 @@ pub(super) struct FileCounts {
     pub(super) skipped: usize,
     pub(super) failed: usize,
     /// The total bytes of the fetched files, and the time until the last of them was complete. Only
-    /// the download of a model sets this, from the sizes that the hub has listed.
+    /// the download of a model sets this, from the listed sizes.
     pub(super) fetched_bytes_and_time: Option<(u64, Duration)>,
 }
 
@@ -72,7 +73,7 @@ impl FileCounts {
     /// the success, or the error message.
     pub(super) fn print_and_count(
         &mut self,
-        url: &Url,
+        url: impl Display,
         result: &Result<String, String>,
         display_mode: DisplayMode,
     ) {
@@ -92,11 +93,7 @@ impl FileCounts {
 }
 
 /// Runs `darter get --recursive`, and returns its exit code.
-pub(super) async fn run(
-    mut context: GetContext<'_>,
-    url: &Url,
-    display_mode: DisplayMode,
-) -> ExitCode {
+pub(super) async fn run(context: GetContext<'_>, url: &Url, display_mode: DisplayMode) -> ExitCode {
     let mut root = url.clone();
     // A link is followed only if it begins with `root`. Without a final slash, `/pool` would also
     // match `/pool2`.
@@ -113,7 +110,7 @@ pub(super) async fn run(
     let timeout = context.options.timeout;
     let mut counts = FileCounts::default();
     let outcome = run_interruptibly(
-        download_tree(&mut context, root, &folder, display_mode, &mut counts),
+        download_tree(&context, root, &folder, display_mode, &mut counts),
         timeout,
     )
     .await;
@@ -158,7 +155,7 @@ pub(super) fn print_summary(
 
 /// Downloads the files below `root` into `folder`, breadth first.
 async fn download_tree(
-    context: &mut GetContext<'_>,
+    context: &GetContext<'_>,
     root: Url,
     folder: &Path,
     display_mode: DisplayMode,
@@ -202,7 +199,7 @@ async fn download_tree(
 /// in the HEAD request for this file. In that case, further requests could make the upstream lock
 /// the user out.
 async fn download_if_changed(
-    context: &mut GetContext<'_>,
+    context: &GetContext<'_>,
     url: &Url,
     path: &Path,
     display_mode: DisplayMode,
@@ -241,7 +238,7 @@ async fn download_if_changed(
 
 /// Downloads one of many files, and prints and counts the outcome. Returns whether it succeeded.
 async fn download_and_count(
-    context: &mut GetContext<'_>,
+    context: &GetContext<'_>,
     url: &Url,
     path: &Path,
     display_mode: DisplayMode,

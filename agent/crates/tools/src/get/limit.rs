@@ -7,10 +7,11 @@
 use std::fs::{File, TryLockError};
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use darter_common::lock::lock;
 use darter_common::rate::BandwidthLimit;
 use tokio::time::Instant;
 
@@ -33,7 +34,7 @@ pub(super) struct GetLimits {
     /// The limit of this invocation alone, in bytes per second, or 0 for none.
     own_rate: u64,
     /// The share of the limit for all invocations together, if there is such a limit.
-    share: Option<RateShare>,
+    share: Option<Mutex<RateShare>>,
 }
 
 impl GetLimits {
@@ -44,13 +45,16 @@ impl GetLimits {
             limit: BandwidthLimit::with_adjustable_rate(effective_rate.clone()),
             effective_rate,
             own_rate,
-            share,
+            share: share.map(Mutex::new),
         }
     }
 
     /// Accounts for received `bytes` and waits until the rate is within the limits again.
-    pub(super) async fn throttle(&mut self, bytes: usize) {
-        let share_of_total = self.share.as_mut().map(RateShare::current_bytes_per_second);
+    pub(super) async fn throttle(&self, bytes: usize) {
+        let share_of_total = self
+            .share
+            .as_ref()
+            .map(|share| lock(share).current_bytes_per_second());
         // The lower of the two limits applies, and 0 stands for no limit.
         let rate = [self.own_rate, share_of_total.unwrap_or(0)]
             .into_iter()

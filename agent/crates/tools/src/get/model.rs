@@ -4,43 +4,34 @@
 //! The hub lists SHA-256 digests only for the large files that it stores in Git LFS. Such a file is
 //! skipped if the output folder already has it with the right digest.
 
-use std::fs::File;
-use std::io::Read as _;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::ExitCode;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use anyhow::bail;
-use darter_common::hash::DigestHasher;
+use anyhow::anyhow;
 use darter_common::model::{FilePatterns, Model};
-use darter_common::readable::error_chain;
 use darter_common::url::redact;
-use darter_tracker::Digest;
 use darter_upstream::time_until_rate_limit_reset;
 use http::header::AUTHORIZATION;
 use http::{Method, StatusCode, Uri};
 use http_body_util::{BodyExt as _, Limited};
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 use url::Url;
 
-use super::check::ExpectedChecksum;
-use super::index::{FileCounts, print_summary};
-use super::output::OutputPath;
-use super::progress::{MultiFileProgress, ProgressReporter, TransferMeter};
-use super::request::{AttemptError, describe_upstream_error};
+use super::folder::{self, FileSource, FolderDownload, listed_file_request, wait_for_reset};
+use super::progress::ProgressReporter;
+use super::request::describe_upstream_error;
 use super::transfer::TransferError;
-use super::{GetContext, fetch_and_describe, run_interruptibly};
+use super::{FileRequest, GetContext};
 use crate::progress::DisplayMode;
 use darter_hub::revision::{
-    ApiResponse, HubApi, HubRepository, RESPONSE_BYTES_MAX, RateLimitWaits, RateLimited, Revision,
+    ApiResponse, HubApi, HubRepository, RESPONSE_BYTES_MAX, RateLimitWaits, RateLimited,
     RevisionFile, is_outage_or_rate_limit,
 };
 use darter_hub::user::{self as hub, TOKEN_VARIABLE};
 
 /// The timeout for the body of a response of the hub's API.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
-
-const HASH_BUFFER_BYTES: usize = 1 << 20;
 
 /// Sends the command's requests to the hub's API.
 struct ApiClient<'a> {
@@ -63,19 +54,10 @@ struct ApiError {
     time_until_reset: Option<Duration>,
 }
 
-/// The download of a revision's files into a folder.
-struct FolderDownload<'a> {
-    folder: &'a Path,
-    display_mode: DisplayMode,
-    progress: &'a ProgressReporter<'a>,
-    counts: &'a mut FileCounts,
-    began: Instant,
-}
-
 /// Runs `darter get hf://ORG/MODEL[/FOLDER/]`. Each file's path below the output folder is its path
 /// in the repository.
 pub(super) async fn run(
-    mut context: GetContext<'_>,
+    context: GetContext<'_>,
     hub_url: &Url,
     model: &Model,
     patterns: &FilePatterns,
@@ -88,11 +70,8 @@ pub(super) async fn run(
         .output
         .clone()
         .unwrap_or_else(default_folder);
-    let timeout = context.options.timeout;
-    let meter = TransferMeter::default();
-    let progress = &ProgressReporter::new(display_mode, &meter);
-    let mut counts = FileCounts::default();
-    let work = async {
+    let work = async |download: &FolderDownload<'_>| {
+        let progress = download.progress;
         let repository = HubRepository {
             api: &ApiClient {
                 context: &context,
@@ -110,102 +89,30 @@ pub(super) async fn run(
         if let Some(advice) = repository.weight_format_advice(&revision) {
             progress.println(&format!("{model}: {advice}. See --include and --exclude."));
         }
-        let mut folder_download = FolderDownload {
-            folder: &folder,
-            display_mode,
-            progress,
-            counts: &mut counts,
-            began: Instant::now(),
-        };
-        folder_download.download_all(&mut context, &revision).await
+        download
+            .download_all(&HubFiles(&context), revision.files(), &folder)
+            .await
     };
-    let outcome = progress.draw_during(run_interruptibly(work, timeout)).await;
-    print_summary(&folder, outcome, &counts, display_mode)
+    folder::run(&context, &folder, display_mode, work).await
 }
 
-impl FolderDownload<'_> {
-    /// Downloads the files one after the other. One file's failure does not stop the rest, unless
-    /// it is a refusal or a rate limit, which the rest would meet too.
-    async fn download_all(
-        &mut self,
-        context: &mut GetContext<'_>,
-        revision: &Revision,
-    ) -> anyhow::Result<()> {
-        let mut overall_progress = MultiFileProgress {
-            earlier_files_bytes: 0,
-            total_bytes: revision.total_known_bytes(),
-        };
-        for file in revision.files() {
-            self.progress.meter().begin_next_file(overall_progress);
-            self.download_unless_present(context, file).await?;
-            overall_progress.earlier_files_bytes = overall_progress
-                .earlier_files_bytes
-                .saturating_add(file.size.unwrap_or(0));
-        }
-        Ok(())
+struct HubFiles<'a>(&'a GetContext<'a>);
+
+impl FileSource for HubFiles<'_> {
+    // Each request counts against the hub's rate limit, which the command must notice at once.
+    const CONCURRENT_FILES: usize = 1;
+
+    async fn request(&self, file: &RevisionFile) -> anyhow::Result<FileRequest> {
+        listed_file_request(self.0, file)
     }
 
-    /// Downloads one file unless it is already there, and counts the outcome. Returns an error only
-    /// if the remaining files should not be tried.
-    async fn download_unless_present(
-        &mut self,
-        context: &mut GetContext<'_>,
-        file: &RevisionFile,
-    ) -> anyhow::Result<()> {
-        let path = self.folder.join(&file.path);
-        if let Some(Digest::Sha256(sha256)) = file.digest
-            && is_downloaded(&path, file.size, sha256).await
-        {
-            self.counts.skipped += 1;
-            return Ok(());
-        }
-        let url: Url = file.url.to_string().parse()?;
-        let length = file.size.map(ExpectedChecksum::Length);
-        let digest = file.digest.map(ExpectedChecksum::Digest);
-        context.expected_checksums = digest.or(length).into_iter().collect();
-        let result = self.fetch_with_rate_limit_waits(context, &url, &path).await;
-        let is_refused = result.as_ref().is_err_and(is_refusal);
-        let is_rate_limited = result
-            .as_ref()
-            .is_err_and(|error| error.upstream_status() == Some(StatusCode::TOO_MANY_REQUESTS));
-        let result = result.map_err(|error| error_chain(&error));
-        if let (Ok(_), Some(size)) = (&result, file.size) {
-            let (bytes, _elapsed) = self.counts.fetched_bytes_and_time.unwrap_or_default();
-            self.counts.fetched_bytes_and_time =
-                Some((bytes.saturating_add(size), self.began.elapsed()));
-        }
-        // On a terminal, the progress bar takes the place of the result line of each file.
-        let display_mode = match self.display_mode {
-            DisplayMode::Bars => DisplayMode::Silent,
-            other => other,
-        };
-        self.progress
-            .suspend(|| self.counts.print_and_count(&url, &result, display_mode));
-        if is_refused {
-            bail!(token_advice(context));
-        }
-        if is_rate_limited {
-            bail!("the hub's rate limit has not ended. Run the same command later to resume");
-        }
-        Ok(())
-    }
-
-    /// Downloads one file, and returns the line that describes the result. After a 429 that says
-    /// when its rate limit ends, it waits and retries, at most `rate_limit::WAITS_MAX` times.
-    async fn fetch_with_rate_limit_waits(
-        &self,
-        context: &mut GetContext<'_>,
-        url: &Url,
-        path: &Path,
-    ) -> Result<String, TransferError> {
-        let target = OutputPath::new(path)?;
-        let mut waits = RateLimitWaits::default();
-        loop {
-            let result = fetch_and_describe(context, url, &target, self.progress).await;
-            match waits.next_retry_pause(&result) {
-                Some(pause) => wait_for_reset(self.progress, pause).await,
-                None => return result,
-            }
+    fn fatal_error(&self, _: &RevisionFile, status: StatusCode) -> Option<anyhow::Error> {
+        match status.as_u16() {
+            401 | 403 => Some(anyhow!(token_advice(self.0))),
+            429 => Some(anyhow!(
+                "the hub's rate limit has not ended. Run the same command later to resume"
+            )),
+            _ => None,
         }
     }
 }
@@ -300,26 +207,6 @@ impl RateLimited for ApiError {
     }
 }
 
-impl RateLimited for TransferError {
-    fn time_until_reset(&self) -> Option<Duration> {
-        match self {
-            Self::Upstream {
-                cause: AttemptError::Status { reset, .. },
-                ..
-            } => *reset,
-            _ => None,
-        }
-    }
-}
-
-async fn wait_for_reset(progress: &ProgressReporter<'_>, pause: Duration) {
-    let seconds = pause.as_secs();
-    progress.println(&format!(
-        "the hub's rate limit is reached; continuing in {seconds} s"
-    ));
-    sleep(pause).await;
-}
-
 /// Returns whether the hub has refused the user's token, or asks for one.
 pub(super) fn is_refusal(error: &TransferError) -> bool {
     matches!(
@@ -338,29 +225,4 @@ pub(super) fn token_advice(context: &GetContext<'_>) -> String {
     format!(
         "{state} Set {TOKEN_VARIABLE}, or run `hf auth login`. A gated model also needs an approval on its page."
     )
-}
-
-/// Returns whether a file exists with the right contents.
-async fn is_downloaded(path: &Path, size: Option<u64>, sha256: [u8; 32]) -> bool {
-    let path = path.to_owned();
-    let has_right_digest = move || {
-        let mut file = File::open(path).ok()?;
-        if size.is_some_and(|size| file.metadata().is_ok_and(|metadata| metadata.len() != size)) {
-            return None;
-        }
-        let mut hasher = DigestHasher::sha256();
-        let mut buffer = vec![0; HASH_BUFFER_BYTES];
-        loop {
-            match file.read(&mut buffer).ok()? {
-                0 => break,
-                read_bytes => hasher.update(&buffer[..read_bytes]),
-            }
-        }
-        Some(hasher.finish().as_bytes() == sha256)
-    };
-    tokio::task::spawn_blocking(has_right_digest)
-        .await
-        .ok()
-        .flatten()
-        .unwrap_or(false)
 }

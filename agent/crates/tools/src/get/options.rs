@@ -13,10 +13,13 @@ use anyhow::Context as _;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use clap::ArgAction;
+use darter_common::bucket::{BucketName, Cloud};
+use darter_common::image::{ARTIFACT_SCHEME, ImageReference};
 use darter_common::model::{self, Model};
 use darter_common::terminal;
 use darter_common::url::{UNCLEAR_HOST_MESSAGE, has_clear_host, redact};
 use darter_config::{quantity, scalar};
+use darter_sources::bucket::BucketAccess;
 use http::header::{ACCEPT_ENCODING, AUTHORIZATION, HOST, HeaderMap, HeaderValue, USER_AGENT};
 use percent_encoding::percent_decode_str;
 use url::Url;
@@ -33,9 +36,10 @@ const DEFAULT_AGENT: &str = "127.0.0.1:65001";
 /// Arguments of `darter get`.
 #[derive(Clone, Debug, clap::Args)]
 pub struct GetArgs {
-    /// The http or https URL of the file, or a model such as hf://ORG/MODEL.
+    /// The http or https URL of the file, or a model: hf://ORG/MODEL, a prefix with s3://, gs:// or
+    /// az://, or an artifact with oci://.
     #[arg(value_name = "URL")]
-    pub source: SourceUrl,
+    pub source: GetSource,
     /// The options shared with `dfget`.
     #[command(flatten)]
     pub options: GetOptions,
@@ -48,15 +52,43 @@ pub struct GetArgs {
     /// The files of a model.
     #[command(flatten)]
     pub patterns: PatternArgs,
+    /// The store of a bucket.
+    #[command(flatten)]
+    pub bucket: BucketAccess,
+    /// Reach an artifact's registry without TLS.
+    #[arg(long)]
+    pub plain_http: bool,
     /// Print only errors.
     #[arg(short, long)]
     pub quiet: bool,
 }
 
+/// What `darter get` downloads.
+#[derive(Clone, Debug)]
+pub enum GetSource {
+    Url(Box<SourceUrl>),
+    Bucket(BucketName),
+    Artifact(ImageReference),
+}
+
+impl FromStr for GetSource {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        Ok(if Cloud::of(text).is_some() {
+            Self::Bucket(text.parse()?)
+        } else if text.starts_with(ARTIFACT_SCHEME) {
+            Self::Artifact(ImageReference::parse_artifact(text)?)
+        } else {
+            Self::Url(Box::new(text.parse()?))
+        })
+    }
+}
+
 /// The options shared by `darter get` and `dfget`.
 #[derive(Clone, Debug, clap::Args)]
 pub struct GetOptions {
-    /// The output file (default: the name in the URL).
+    /// The output file or folder (default: the name in the URL).
     #[arg(short, long, value_name = "FILE")]
     pub output: Option<PathBuf>,
     /// A header to send, or @FILE with one per line.
@@ -453,6 +485,13 @@ mod tests {
             .map(|program| program.args)
     }
 
+    fn url_of(args: &GetArgs) -> &SourceUrl {
+        let GetSource::Url(url) = &args.source else {
+            unreachable!("{args:?}");
+        };
+        url
+    }
+
     #[test]
     fn a_url_is_read_as_people_paste_it() {
         for (text, url) in [
@@ -484,7 +523,7 @@ mod tests {
         )
         .unwrap();
         assert!(!format!("{args:?}").contains("s3cret"), "{args:?}");
-        let headers = args.options.headers_for(&args.source, "").unwrap();
+        let headers = args.options.headers_for(url_of(&args), "").unwrap();
         assert_eq!(headers[AUTHORIZATION], "Basic dXNlcjpzM2NyZXQ=");
         assert_eq!(
             headers.get_all("x-key").iter().collect::<Vec<_>>(),
@@ -529,7 +568,7 @@ mod tests {
     fn filtered_parameters_do_not_tell_files_apart() {
         let resume_key_of = |line: &str| {
             let args = parse(line).unwrap();
-            args.options.resume_key(&args.source.url)
+            args.options.resume_key(&url_of(&args).url)
         };
         let first_key = resume_key_of("http://h/f?v=1&Expires=3&Sig=x -f Expires&Sig");
         assert_eq!(

@@ -2,8 +2,8 @@
 //! that stdout has only results.
 
 use std::io::Write as _;
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering::Relaxed};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use darter_common::lock::lock;
@@ -40,17 +40,8 @@ pub(super) struct TransferMeter {
     /// The agent's latest report, and the time at which it arrived. The module `poll` fetches these
     /// reports.
     last_report: Mutex<Option<(AgentPullReport, Instant)>>,
-    /// Set if the file is one of several, whose progress is shown together.
-    overall: Mutex<Option<MultiFileProgress>>,
-}
-
-/// How far a download of several files had come when its current file began.
-#[derive(Clone, Copy, Debug, Default)]
-pub(super) struct MultiFileProgress {
-    /// The bytes of the earlier files.
-    pub(super) earlier_files_bytes: u64,
-    /// The bytes of all files, or 0 if they are unknown.
-    pub(super) total_bytes: u64,
+    /// The meter of all files, if this file is one of several.
+    folder: Option<Arc<TransferMeter>>,
 }
 
 /// The agent's report of where a file's bytes came from in its latest pull. For a cached file, that
@@ -78,20 +69,25 @@ impl AgentPullReport {
 }
 
 impl TransferMeter {
+    /// Returns the meter of a file whose bytes count in `folder` too.
+    pub(super) fn of_file_in(folder: &Arc<Self>) -> Self {
+        Self {
+            folder: Some(folder.clone()),
+            ..Self::default()
+        }
+    }
+
     /// Records that a response has begun, which starts, restarts or resumes the file's download.
     /// `total_bytes` is the file's length, or 0 if that is unknown.
     pub(super) fn reset(&self, done_bytes: u64, total_bytes: u64, resumable: bool) {
         self.resumable.store(resumable, Relaxed);
-        self.done_bytes.store(done_bytes, Relaxed);
+        let earlier_bytes = self.done_bytes.swap(done_bytes, Relaxed);
+        if let Some(folder) = &self.folder {
+            folder.done_bytes.fetch_add(done_bytes, Relaxed);
+            folder.done_bytes.fetch_sub(earlier_bytes, Relaxed);
+        }
         self.file_length_bytes.store(total_bytes, Relaxed);
         self.resets.fetch_add(1, Relaxed);
-    }
-
-    /// Moves on to the next of several files whose progress is shown together.
-    pub(super) fn begin_next_file(&self, overall: MultiFileProgress) {
-        self.done_bytes.store(0, Relaxed);
-        *lock(&self.last_report) = None;
-        *lock(&self.overall) = Some(overall);
     }
 
     /// Returns what the display shows: the bytes done, the total bytes, and a *generation*, which
@@ -100,19 +96,14 @@ impl TransferMeter {
     fn shown(&self) -> (u64, u64, u32) {
         let done_bytes = self.done_bytes.load(Relaxed);
         let resets = self.resets.load(Relaxed);
-        match *lock(&self.overall) {
-            // One bar runs through all files, so only the first reset changes the generation.
-            Some(overall) => (
-                overall.earlier_files_bytes.saturating_add(done_bytes),
-                overall.total_bytes,
-                resets.min(1),
-            ),
-            None => (done_bytes, self.file_length_bytes.load(Relaxed), resets),
-        }
+        (done_bytes, self.file_length_bytes.load(Relaxed), resets)
     }
 
     pub(super) fn add_done_bytes(&self, bytes: usize) {
         self.done_bytes.fetch_add(bytes as u64, Relaxed);
+        if let Some(folder) = &self.folder {
+            folder.add_done_bytes(bytes);
+        }
     }
 
     /// Returns the file's length, if known.
@@ -135,6 +126,9 @@ impl TransferMeter {
 
     pub(super) fn record_report(&self, report: AgentPullReport) {
         *lock(&self.last_report) = Some((report, Instant::now()));
+        if let Some(folder) = &self.folder {
+            folder.record_report(report);
+        }
     }
 
     /// Returns whether the agent already had the downloaded file at `started`, when this command's
@@ -194,10 +188,6 @@ impl<'a> ProgressReporter<'a> {
             bar.finish_and_clear();
         }
         result
-    }
-
-    pub(super) fn meter(&self) -> &TransferMeter {
-        self.meter
     }
 
     /// Runs `print` while the bar is hidden.
@@ -364,18 +354,16 @@ mod tests {
 
     #[test]
     fn the_files_of_one_download_share_one_bar() {
-        let meter = TransferMeter::default();
-        for (earlier_bytes, shown_bytes) in [(0, 30), (100, 130)] {
-            meter.begin_next_file(MultiFileProgress {
-                earlier_files_bytes: earlier_bytes,
-                total_bytes: 200,
-            });
-            let resumable = true;
-            meter.reset(0, 100, resumable);
-            meter.add_done_bytes(30);
-            let generation = 1;
-            assert_eq!(meter.shown(), (shown_bytes, 200, generation));
-        }
+        let folder = Arc::<TransferMeter>::default();
+        let resumable = true;
+        folder.reset(0, 200, resumable);
+        let [one, other] = [(); 2].map(|()| TransferMeter::of_file_in(&folder));
+        one.add_done_bytes(30);
+        other.reset(50, 100, resumable);
+        let generation = 1;
+        assert_eq!(folder.shown(), (80, 200, generation));
+        one.reset(0, 100, resumable);
+        assert_eq!(folder.shown(), (50, 200, generation));
     }
 
     #[test]

@@ -148,6 +148,7 @@ impl FetchRoute<'_> {
         url: &Uri,
         mut headers: HeaderMap,
         options: &GetOptions,
+        object_bytes: Option<u64>,
     ) -> Result<Response<Incoming>, AttemptError> {
         let agent_address = match self {
             Self::Agent(address) => address,
@@ -161,7 +162,7 @@ impl FetchRoute<'_> {
                 };
             }
         };
-        if let Some(value) = file_request_value(options) {
+        if let Some(value) = file_request_value(options, object_bytes) {
             headers.insert(FILE_REQUEST_HEADER, value);
         }
         let mut request = Request::new(Empty::new());
@@ -230,8 +231,9 @@ async fn read_short_body(response: &mut Response<Incoming>) -> Option<Bytes> {
 
 /// Returns the value of [`FILE_REQUEST_HEADER`], the header that asks the agent to serve the file
 /// from the swarm. The value is a URL-encoded list of the options `--filter` (query parameters to
-/// ignore), `--identifier` (a text that tells apart files with the same URL) and `--digest`.
-fn file_request_value(options: &GetOptions) -> Option<HeaderValue> {
+/// ignore), `--identifier` (a text that tells apart files with the same URL) and `--digest`, and of
+/// the length of a bucket's object.
+fn file_request_value(options: &GetOptions, object_bytes: Option<u64>) -> Option<HeaderValue> {
     let mut fields = form_urlencoded::Serializer::new(String::new());
     for (name, value) in [
         ("filter", &options.filter),
@@ -243,6 +245,9 @@ fn file_request_value(options: &GetOptions) -> Option<HeaderValue> {
     }
     if let Some(digest) = &options.digest {
         fields.append_pair("digest", &digest.to_string());
+    }
+    if let Some(bytes) = object_bytes {
+        fields.append_pair("object", &bytes.to_string());
     }
     fields.finish().try_into().ok()
 }

@@ -1,7 +1,7 @@
 //! Sends requests of `darter get` directly to the upstream, and retries them while the upstream may
 //! be restarting.
 
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use darter_common::lock::lock;
@@ -21,7 +21,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(2);
 
 /// The client for all direct requests of one `darter get` command.
 pub(super) struct DirectClient {
-    upstream: Upstream,
+    pub(super) upstream: Arc<Upstream>,
     /// Since when all requests have failed in a way that looks like a restart. It is `None` if the
     /// latest result did not look like one.
     failing_since: Mutex<Option<Instant>>,
@@ -30,7 +30,7 @@ pub(super) struct DirectClient {
 impl DirectClient {
     pub(super) fn new(upstream: Upstream) -> Self {
         Self {
-            upstream,
+            upstream: Arc::new(upstream),
             failing_since: Mutex::default(),
         }
     }

@@ -45,10 +45,10 @@ async fn fetch(url: &str, path: &Path, line: &str) -> CallResult {
     let events = Mutex::new(Vec::new());
     let source: SourceUrl = url.parse().unwrap();
     let on_event = |event: &TransferEvent<'_>| events.lock().unwrap().push(event.log_text());
-    let mut context = GetContext::new(&source, &options, "").unwrap();
+    let context = GetContext::new(&source, &options, "").unwrap();
     let got = context
         .fetch(
-            &source.url,
+            &context.request_for(&source.url),
             &OutputPath::new(path).unwrap(),
             &meter,
             &on_event,

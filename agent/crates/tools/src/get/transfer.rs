@@ -139,19 +139,21 @@ pub(super) struct Transfer<'a> {
     pub(super) resume_key: String,
     pub(super) target: &'a OutputPath,
     pub(super) options: &'a GetOptions,
+    /// The length that a bucket lists, if the file is its object.
+    pub(super) object_bytes: Option<u64>,
     pub(super) expected_checksums: &'a [ExpectedChecksum],
     /// The agent's address, or the reason for bypassing it.
     pub(super) agent: Result<&'a str, BypassReason>,
     pub(super) upstream: &'a DirectClient,
     /// The limits on the download rate.
-    pub(super) limits: &'a mut GetLimits,
+    pub(super) limits: &'a GetLimits,
     pub(super) meter: &'a TransferMeter,
     pub(super) on_event: &'a (dyn Fn(&TransferEvent<'_>) + Sync),
 }
 
 impl Transfer<'_> {
     /// Downloads the file.
-    pub(super) async fn run(mut self) -> Result<FetchedFile, TransferError> {
+    pub(super) async fn run(self) -> Result<FetchedFile, TransferError> {
         let expected = self.expected_checksums;
         let mut sink = FileSink::open(self.target, &self.resume_key, expected)?;
         let (bypass, why) = match self.agent {
@@ -210,7 +212,7 @@ impl Transfer<'_> {
     /// Makes one attempt through the agent. A failure includes the reason for bypassing the agent
     /// from then on.
     async fn fetch_through_agent(
-        &mut self,
+        &self,
         address: &str,
         sink: &mut FileSink,
     ) -> Result<(), (BypassReason, AttemptError)> {
@@ -239,7 +241,7 @@ impl Transfer<'_> {
 
     /// Downloads the missing bytes directly, with retries.
     async fn fetch_from_upstream(
-        &mut self,
+        &self,
         sink: &mut FileSink,
         bypass: BypassReason,
     ) -> Result<(), AttemptError> {
@@ -298,7 +300,9 @@ impl Transfer<'_> {
         let mut headers = self.headers.clone();
         let range = HeaderValue::try_from(format!("bytes=0-{}", length - 1));
         headers.extend(range.ok().map(|range| (RANGE, range)));
-        let response = route.request(self.url, headers, self.options).await?;
+        let response = route
+            .request(self.url, headers, self.options, self.object_bytes)
+            .await?;
         // The request for the rest meets any error again, and reports it.
         if response.status() != StatusCode::PARTIAL_CONTENT {
             return Ok(());
@@ -318,7 +322,7 @@ impl Transfer<'_> {
 
     /// Requests the missing bytes and prepares `sink` for the response's body.
     async fn request_remainder(
-        &mut self,
+        &self,
         route: FetchRoute<'_>,
         sink: &mut FileSink,
     ) -> Result<Response<Incoming>, AttemptError> {
@@ -333,7 +337,9 @@ impl Transfer<'_> {
             }
             headers.insert(IF_RANGE, version.value().clone());
         }
-        let response = route.request(self.url, headers, self.options).await?;
+        let response = route
+            .request(self.url, headers, self.options, self.object_bytes)
+            .await?;
         let response_headers = response.headers();
         match (response.status(), resume_from) {
             (StatusCode::PARTIAL_CONTENT, Some((position, version)))
@@ -367,7 +373,7 @@ impl Transfer<'_> {
 
     /// Streams the response body to the file.
     async fn read_body(
-        &mut self,
+        &self,
         route: FetchRoute<'_>,
         mut response: Response<Incoming>,
         sink: &mut FileSink,

@@ -266,6 +266,7 @@ impl FolderDisk {
             if retention.is_due(revision, usage, needs_space) {
                 // The revision is renamed first, so that a crash leaves no half-deleted revision
                 // under its name.
+                remove_tree(&self.old_records_directory(name).join(&*revision_id))?;
                 fs::rename(&path, &trash)?;
                 remove_tree(&trash)?;
                 ignore_not_found(fs::remove_file(&marker))?;

@@ -46,6 +46,7 @@ impl Rig {
                 sha256: None,
                 task: None,
                 has_version: false,
+                tag: None,
             });
         }
         self.disk.publish(name, &held)?;

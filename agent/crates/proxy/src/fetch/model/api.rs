@@ -13,6 +13,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use darter_common::hash::sha256;
 use darter_common::lock::lock;
+use darter_common::model::is_commit;
 use darter_exchange::claims::Claim;
 use darter_hub::revision::{ApiResponse, HubApi, RESPONSE_BYTES_MAX};
 use darter_tracker::TaskId;
@@ -136,9 +137,4 @@ fn api_response(response: Response<Bytes>) -> ApiResponse {
         headers: head.headers,
         body,
     }
-}
-
-/// Returns whether a revision is a full commit hash, as opposed to a branch or a tag.
-pub(super) fn is_commit(revision: &str) -> bool {
-    revision.len() == 40 && revision.bytes().all(|byte| byte.is_ascii_hexdigit())
 }

@@ -20,7 +20,7 @@ const DOCKER_HUB_KEY: &str = "https://index.docker.io/v1/";
 const HELPER_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Returns the stored credentials for an image, as an `Authorization` header.
-pub(crate) async fn authorization_for(image: &ImageReference) -> Option<String> {
+pub async fn authorization_for(image: &ImageReference) -> Option<String> {
     let keys = lookup_keys(image);
     let files =
         credential_files(|name| Some(env::var_os(name).filter(|value| !value.is_empty())?.into()));
