@@ -15,6 +15,9 @@
 {{- if and (or ($entry).namespaces ($entry).folder) (not (contains "://" $source)) }}
 {{- fail (printf "hold.%s: an image cannot be a folder, and a model begins with %s" $name $schemes) }}
 {{- end }}
+{{- if regexMatch "^(s3|gs|az)://.*([?*]|//|/[.][.]?(/|$))" $source }}
+{{- fail (printf "hold.%s: a prefix has no wildcard, query, .. or //. Select files with include and exclude" $name) }}
+{{- end }}
 {{- if and (or ($entry).endpoint ($entry).metadata_service) (not (regexMatch "^(s3|gs|az)://" $source)) }}
 {{- fail (printf "hold.%s: endpoint and metadata_service are for s3://, gs:// and az://" $name) }}
 {{- end }}

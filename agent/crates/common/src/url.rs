@@ -7,6 +7,7 @@ use std::fmt::Display;
 
 use percent_encoding::percent_decode_str;
 
+use crate::bucket::BucketName;
 use crate::hash::sha256;
 use crate::host::HostPort;
 use crate::image::ImageReference;
@@ -194,7 +195,10 @@ fn is_cut_off_login(host: &HostPort, rest: &str) -> bool {
 }
 
 fn is_image_or_model(text: &str) -> bool {
-    text.parse::<ImageReference>().is_ok() || text.parse::<Model>().is_ok()
+    text.parse::<ImageReference>().is_ok()
+        || text.parse::<Model>().is_ok()
+        || text.parse::<BucketName>().is_ok()
+        || ImageReference::parse_artifact(text).is_ok()
 }
 
 /// Returns the offset from which a path names an image, a model or a file. That is the path's

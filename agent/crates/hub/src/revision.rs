@@ -34,6 +34,14 @@ use darter_common::file_name;
 /// The most files that a listing may have, before patterns select from it.
 pub const FILES_MAX: usize = 100_000;
 
+/// The number of a folder's files that are downloaded at once. Small ones are bound by round trips.
+pub const CONCURRENT_FILES: usize = 32;
+
+/// How many of those may be large. Each gets several connections, so more would only compete.
+pub const CONCURRENT_LARGE_FILES: usize = 4;
+
+const LARGE_FILE_BYTES_MIN: u64 = 4 << 20;
+
 /// The most components that a file's path may have. A revision with a deeper path is rejected.
 const PATH_COMPONENTS_MAX: usize = 64;
 
@@ -218,12 +226,15 @@ pub fn check_paths<'a>(paths: impl Iterator<Item = &'a str>) -> Result<(), Revis
             path.match_indices('/')
                 .any(|(end, _)| seen.contains(&path[..end]))
         };
-        if !is_valid || has_file_as_parent() || !seen.insert(path) {
-            return Err(RevisionError::InvalidFile {
-                path: path.to_owned(),
-                reason: "is not a valid relative path, or conflicts with another listed file",
-            });
-        }
+        let reason = if !is_valid {
+            "is not a valid relative path"
+        } else if has_file_as_parent() || !seen.insert(path) {
+            "conflicts with another listed file"
+        } else {
+            continue;
+        };
+        let path = path.to_owned();
+        return Err(RevisionError::InvalidFile { path, reason });
     }
     Ok(())
 }
@@ -240,6 +251,12 @@ impl RevisionFile {
             tag: None,
             archive: None,
         }
+    }
+
+    /// Returns whether the file counts for [`CONCURRENT_LARGE_FILES`].
+    #[must_use]
+    pub fn is_large(&self) -> bool {
+        self.size >= Some(LARGE_FILE_BYTES_MIN)
     }
 
     /// Compares a download of this file with the listing. A length or digest that is unknown on

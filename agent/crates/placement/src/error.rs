@@ -63,6 +63,8 @@ pub(crate) enum OrderError {
     },
     #[error("it is cached, but not unpacked on {0}")]
     Unpack(String),
+    #[error("another node has found a newer version")]
+    Superseded,
     #[error("{0}")]
     Other(String),
 }

@@ -28,6 +28,9 @@ pub(crate) struct ProgressReport {
     windows: Option<[(Instant, u64); 2]>,
     /// Whether all files are on the node, and the order waits for other nodes to have theirs.
     pub(crate) is_staged: bool,
+    /// The version that is being fetched, if a member that has found another may supersede it.
+    pub(crate) supersedable_version: Option<String>,
+    pub(crate) is_superseded: bool,
     /// Whether the order waits for an earlier one.
     pub(crate) is_queued: bool,
     /// The nodes that are to get the content, including this one.
@@ -46,6 +49,17 @@ impl Progress {
 
     pub(crate) fn update<T>(&self, change: impl FnOnce(&mut ProgressReport) -> T) -> T {
         change(&mut lock(&self.0))
+    }
+
+    /// Forgets a download that was given up for another of the same version.
+    pub(crate) fn restart_download(&self) {
+        self.update(|report| {
+            *report = ProgressReport {
+                supersedable_version: report.supersedable_version.take(),
+                is_superseded: report.is_superseded,
+                ..ProgressReport::default()
+            };
+        });
     }
 
     /// Returns the new total.

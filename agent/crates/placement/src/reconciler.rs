@@ -9,6 +9,7 @@ use darter_exchange::gossip::Member;
 use darter_exchange::member_names::MemberNames;
 use darter_exchange::pull::Pulls;
 use darter_exchange::reports::MemberQueries;
+use darter_hub::revision::{CONCURRENT_FILES, CONCURRENT_LARGE_FILES};
 use darter_images::Images;
 use darter_proxy::Proxy;
 use darter_proxy::fetch::{Fetch, Listing, Source};
@@ -32,11 +33,6 @@ use crate::{members, snapshots};
 
 /// The number of an order's items that are downloaded at once, as in docker and containerd.
 const CONCURRENT_ITEMS: usize = 3;
-
-/// The same for a bucket or an artifact, whose small files are bound by round trips and syncs.
-const CONCURRENT_FILES: usize = 32;
-const CONCURRENT_LARGE_FILES: usize = 4;
-const LARGE_FILE_BYTES_MIN: u64 = 4 << 20;
 
 /// The parts of the agent that orders use. Those for other members are `None` without a cluster
 /// secret.
@@ -246,7 +242,7 @@ impl Attempt<'_> {
         let wait_for_turn = &wait_for_turn;
         let large_files = &Semaphore::new(CONCURRENT_LARGE_FILES);
         let store = |index: usize| async move {
-            let is_large = listing.items[index].size >= Some(LARGE_FILE_BYTES_MIN);
+            let is_large = listing.items[index].is_large();
             let _permit = OptionFuture::from(is_large.then(|| large_files.acquire())).await;
             // An earlier order may have entered the queue since the last item.
             wait_for_turn().await;

@@ -329,7 +329,9 @@ impl ClientRequest {
             }
             // A request to the agent's realm counts as a registry request too.
             Item::TokenAtAgentRealm(_) => (String::new(), true),
-            Item::S3 => (redact_except_path(host.clone() + self.url().path()), false),
+            item if matches!(item, Item::S3) || self.hints.object_bytes.is_some() => {
+                (redact_except_path(host.clone() + self.url().path()), false)
+            }
             _ => (redact(format_args!("{host}{}", self.url().path())), false),
         };
         RequestedItem {

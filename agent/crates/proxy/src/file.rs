@@ -167,6 +167,7 @@ impl Adapter for FileAdapter<'_> {
             }
             let mut upstream_request = client_request.upstream_request.clone();
             upstream_request.version = FileVersion::from_response(&headers);
+            upstream_request.is_listed_object = is_object;
             let earlier_task = length.filter(|_| !is_object).and_then(|length| {
                 earlier::task_in_earlier_release(&upstream_request, hints, &headers, length)
             });

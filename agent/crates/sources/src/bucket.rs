@@ -1,8 +1,9 @@
 //! Lists a prefix of a bucket, and signs the URLs of its objects, with the crate `object_store`.
 //!
 //! `login` chooses the credentials, `store` configures the library with them, and `connector` sends
-//! the library's requests.
+//! the library's requests. `azure` signs with an account's key.
 
+mod azure;
 mod connector;
 mod error;
 mod login;
@@ -10,6 +11,7 @@ mod store;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::{Duration, SystemTime};
 
 use darter_common::bucket::{BucketName, parse_endpoint};
 use darter_common::model::FilePatterns;
@@ -27,6 +29,13 @@ use self::store::Store;
 
 /// The number of empty objects that are looked up at once.
 const CONCURRENT_LOOKUPS: usize = 16;
+
+/// An object of this age suggests an upload that is still running.
+const RECENT_AGE_MAX: Duration = Duration::from_secs(300);
+
+/// How long such a prefix is left alone before it is confirmed. MinIO holds a write back while the
+/// object is being read, so the next listing would not show it yet.
+const SETTLE_DELAY: Duration = Duration::from_secs(2);
 
 /// The options with which a command reaches a bucket.
 #[derive(Clone, Debug, Default, clap::Args)]
@@ -71,6 +80,7 @@ pub struct BucketListing {
     pub revision: Revision,
     /// Whether the name is that of one object.
     pub is_object: bool,
+    has_recent_object: bool,
 }
 
 impl Bucket {
@@ -97,11 +107,22 @@ impl Bucket {
             Err(error) if error.status() == Some(StatusCode::FORBIDDEN) => None,
             object => object?,
         };
-        let is_object = object.is_some();
-        let mut files = match object {
-            Some(object) => vec![self.file(name.base_name().to_owned(), object)?],
-            None => self.list_prefix(&path).await?,
+        // Some programs mark a folder by an empty object with its name.
+        let mut objects = match &object {
+            Some(object) if object.size > 0 => Vec::new(),
+            _ => self.list_prefix(&path).await?,
         };
+        let is_object = objects.is_empty() && object.is_some();
+        let object = object.filter(|_| is_object);
+        objects.extend(object.map(|object| (name.base_name().to_owned(), object)));
+        let recent_since = SystemTime::now() - RECENT_AGE_MAX;
+        let has_recent_object = objects
+            .iter()
+            .any(|(_, object)| SystemTime::from(object.last_modified) > recent_since);
+        let files = objects
+            .into_iter()
+            .map(|(path, object)| self.file(path, object));
+        let mut files = files.collect::<Result<Vec<_>, _>>()?;
         let count = files.len();
         files.retain(|file| patterns.selects(&file.path));
         if files.is_empty() {
@@ -121,15 +142,19 @@ impl Bucket {
         Ok(BucketListing {
             revision,
             is_object,
+            has_recent_object,
         })
     }
 
     /// Lists the bucket again after a download, because a prefix does not change in one step.
     ///
     /// # Errors
-    /// If it no longer has the version of `revision`, or cannot be listed.
-    pub async fn confirm(&self, revision: &Revision) -> Result<(), BucketError> {
-        if self.list().await?.revision.commit != revision.commit {
+    /// If it no longer has the version of `listing`, or cannot be listed.
+    pub async fn confirm(&self, listing: &BucketListing) -> Result<(), BucketError> {
+        if listing.has_recent_object && !listing.is_object {
+            tokio::time::sleep(SETTLE_DELAY).await;
+        }
+        if self.list().await?.revision.commit != listing.revision.commit {
             return Err(self.changed());
         }
         Ok(())
@@ -142,8 +167,9 @@ impl Bucket {
     pub async fn sign(&self, file: &RevisionFile) -> Result<(Uri, HeaderMap), BucketError> {
         let tag = file.tag.as_ref().map(|tag| format!("\"{tag}\""));
         let tag = tag.and_then(|tag| HeaderValue::try_from(tag).ok());
-        let headers = HeaderMap::from_iter(tag.map(|tag| (IF_MATCH, tag)));
-        Ok((self.store.sign(&file.url).await?, headers))
+        let (url, mut headers) = self.store.sign(&file.url).await?;
+        headers.extend(tag.map(|tag| (IF_MATCH, tag)));
+        Ok((url, headers))
     }
 
     /// Returns the error for a GET of a listed file. It leaves out the store's own text, which may
@@ -168,8 +194,7 @@ impl Bucket {
         if !self.source.name.may_be_object() {
             return Ok(None);
         }
-        // Some programs mark a folder by an empty object with its name.
-        Ok(self.head(path).await?.filter(|object| object.size > 0))
+        self.head(path).await
     }
 
     async fn head(&self, path: &Path) -> Result<Option<ObjectMeta>, BucketError> {
@@ -183,7 +208,8 @@ impl Bucket {
         }
     }
 
-    async fn list_prefix(&self, prefix: &Path) -> Result<Vec<RevisionFile>, BucketError> {
+    /// Returns the objects with their paths below `prefix`.
+    async fn list_prefix(&self, prefix: &Path) -> Result<Vec<(String, ObjectMeta)>, BucketError> {
         let listing = self.store.objects.list(Some(prefix));
         let objects: Vec<_> = listing.take(FILES_MAX + 1).try_collect().await?;
         if objects.len() > FILES_MAX {
@@ -194,7 +220,7 @@ impl Bucket {
             let parts = object.location.prefix_match(prefix).into_iter().flatten();
             let path = Path::from_iter(parts).to_string();
             if !path.is_empty() {
-                files.push(self.file(path, object)?);
+                files.push((path, object));
             }
         }
         Ok(files)

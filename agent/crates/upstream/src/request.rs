@@ -48,6 +48,8 @@ pub struct UpstreamRequest {
     /// `Range` is then sent only to that storage, so that the server signs a URL that is valid for
     /// all ranges.
     pub redirects_to_storage: bool,
+    /// Whether the URL's whole path is the name of a bucket's object, which reports may show.
+    pub is_listed_object: bool,
 }
 
 /// The registry behind a pull-through cache. A cache that serves several registries tells them
@@ -103,6 +105,7 @@ impl UpstreamRequest {
             verbatim: None,
             namespace: None,
             redirects_to_storage: false,
+            is_listed_object: false,
         }
     }
 

@@ -1,5 +1,7 @@
 //! A bucket's prefix as a folder, by `hold`, `preheat` and `get`.
 
+use std::os::unix::fs::PermissionsExt as _;
+
 use aws_lc_rs::encoding::AsDer as _;
 use aws_lc_rs::rsa::{KeyPair, KeySize};
 use base64::Engine as _;
@@ -306,5 +308,34 @@ async fn a_preheat_sends_the_agents_key_only_to_the_agents_store() {
             store.server.seen()[0].header("authorization").is_some(),
             gets_key
         );
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_outage_gives_no_older_version_for_a_damaged_one_and_nothing_under_deny() {
+    let (mut stage, _) = start(1).await;
+    let store = ObjectStore::start(&stage).await;
+    let hold = |prefix| json!({"m": entry(&stage, &store, prefix, KEY_ID)});
+    let [latest, other] = ["latest/", "other/"].map(hold);
+    store.put("other/", &version(3));
+    for (entries, number) in [(&other, 3), (&latest, 1), (&latest, 2)] {
+        store.put("latest/", &version(number));
+        stage.restart_all(|it| it["hold"] = entries.clone()).await;
+        refreshed(&stage).await;
+        assert!(read(&folder(&stage, 0, "m")) == version(number));
+    }
+    store.change(|objects| objects.is_down = true);
+    let path = folder(&stage, 0, "m").join("a.safetensors");
+    fs::set_permissions(&path, fs::Permissions::from_mode(0o644)).unwrap();
+    fs::write(path, "cut").unwrap();
+    for (entries, policy) in [(&latest, "seen"), (&other, "deny")] {
+        stage
+            .restart_all(|it| {
+                it["hold"] = entries.clone();
+                it["when_registry_down"] = json!(policy);
+            })
+            .await;
+        says(&stage, "m", "503").await;
+        assert!(!folder(&stage, 0, "m").exists(), "{policy}");
     }
 }

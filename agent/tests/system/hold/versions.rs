@@ -148,3 +148,25 @@ async fn a_client_is_authorized_once_for_a_commit_and_a_preheat_outlives_its_nod
     hub.set_down(true);
     assert!(get(2, TOKEN).await == files);
 }
+
+#[tokio::test(start_paused = true)]
+async fn nodes_that_fail_at_a_version_do_not_wake_each_other() {
+    let (mut stage, hub) = start(3).await;
+    let entry = model(&stage);
+    stage
+        .restart_all(|it| it["hold"] = json!({"m": entry}))
+        .await;
+    ready_on(&stage, "m", 3).await;
+    let mut next = hub.files.clone();
+    next.insert("../outside".to_owned(), Vec::new());
+    hub.push(&next);
+    says(&stage, "m", "it keeps its last revision").await;
+    let requests_before = hub.server.seen().len();
+    let began = tokio::time::Instant::now();
+    wait::within(READY_MAX, "a minute has passed", async || {
+        (began.elapsed() > Duration::from_secs(60)).then_some(())
+    })
+    .await;
+    let requests = hub.server.seen().len() - requests_before;
+    assert!(requests < 60, "{requests}");
+}

@@ -1,7 +1,9 @@
 //! Matches the argument of `darter why` with the *recorded names*, under which an agent records its
 //! requests and pulls of images and files, such as `r.example/app:1`.
 
+use darter_common::bucket::Cloud;
 use darter_common::host::DOCKER_HUB_HOSTS;
+use darter_common::image::ARTIFACT_SCHEME;
 use darter_common::image::ImageReference;
 use darter_common::model::{self, Model};
 use darter_common::url::shown_path;
@@ -30,11 +32,11 @@ impl<'a> WhyQuery<'a> {
         if text.starts_with(model::SCHEME) {
             return text.parse().map(Self::Model);
         }
-        if let Some(object) = text.strip_prefix("s3://") {
+        if let (Some(_), Some((_, object))) = (Cloud::of(text), text.split_once("://")) {
             let (bucket, key) = object.split_once('/').unwrap_or((object, ""));
             return Ok(Self::S3Object(bucket, key));
         }
-        let item = ItemName::parse(text);
+        let item = ItemName::parse(text.trim_start_matches(ARTIFACT_SCHEME));
         if let Some((_, hex)) = item.digest.and_then(|digest| digest.split_once(':'))
             && hex.len() < DIGEST_DIGITS_MIN
         {
@@ -221,6 +223,7 @@ mod tests {
         let digest = "sha256:0123456789ab";
         for (argument, name, expected) in [
             ("s3://b/a c", "minio:9000/b/a%20c", true),
+            ("gs://b/set/", "storage.example/b/set/1", true),
             ("s3://b/set/", "b.s3.example/set/1", true),
             ("s3://b/set", "minio:9000/b/set/1", false),
             ("s3://b/a", "minio:9000/other/a", false),

@@ -114,9 +114,10 @@ pub(super) fn redacted_host_and_path(request: &UpstreamRequest) -> String {
     let host = request.url.host().unwrap_or_default();
     let name = format!("{host}{}", request.url.path());
     // Only a request to an S3 store is verbatim.
-    match request.verbatim {
-        Some(_) => redact_except_path(name),
-        None => redact(name),
+    if request.verbatim.is_some() || request.is_listed_object {
+        redact_except_path(name)
+    } else {
+        redact(name)
     }
 }
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use darter_exchange::gossip::Member;
 use darter_exchange::questions::{AskError, MemberClient};
-use darter_hub::revision::{FILES_MAX, check_paths};
+use darter_hub::revision::{CONCURRENT_FILES, CONCURRENT_LARGE_FILES, FILES_MAX, check_paths};
 use futures_util::stream::{self, BoxStream};
 use futures_util::{StreamExt as _, TryStreamExt as _};
 use rand::seq::SliceRandom as _;
@@ -23,9 +23,6 @@ use crate::sink::PlacedFile;
 
 /// How long the members have to say what they offer. A dead one must not delay the source's turn.
 const FIND_TIMEOUT: Duration = Duration::from_secs(1);
-
-const CONCURRENT_SMALL_FILES: usize = 32;
-const CONCURRENT_LARGE_FILES: usize = 4;
 
 /// A member's folder.
 pub(super) struct FoundFolder<'a> {
@@ -171,7 +168,7 @@ impl FoundFolder<'_> {
             .await
         };
         pin!(contents)
-            .try_for_each_concurrent(CONCURRENT_SMALL_FILES, copy)
+            .try_for_each_concurrent(CONCURRENT_FILES, copy)
             .await
     }
 }

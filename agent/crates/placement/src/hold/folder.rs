@@ -47,7 +47,13 @@ impl Sink for FolderSink<'_> {
                 .is_some_and(|digest| sha256s_of_all_entries.contains(&hex_digits(digest)));
             !is_stored && !self.present.contains_key(&file.path)
         });
-        let lacking_sizes = lacking_files.filter_map(|file| file.size);
+        // An archive stays until its files are published. Weights hardly compress.
+        let archives = listing.items.iter().filter(|file| file.archive.is_some());
+        let unpacked_sizes =
+            archives.filter_map(|file| Some(file.size?.saturating_add(file.size? / 4)));
+        let lacking_sizes = lacking_files
+            .filter_map(|file| file.size)
+            .chain(unpacked_sizes);
         staging
             .reserve(lacking_sizes.fold(0, u64::saturating_add))
             .await?;
@@ -81,7 +87,9 @@ impl Sink for FolderSink<'_> {
         if let Source::Artifact(_, patterns) = self.download.fetch.source() {
             files = archive::expand(staging, &listing.items, files, patterns).await?;
         }
-        self.pool_move.wait_for_other_nodes(staging.progress).await;
+        self.pool_move
+            .wait_for_other_nodes(staging.progress)
+            .await?;
         let is_unchanged = self.download.matches_previous_revision(&files);
         let pulls = staging.context.reconciler.pulls.clone();
         let publish = staging.on_disk(move |disk, name| {

@@ -26,6 +26,7 @@ use tokio::time::{Instant, sleep};
 use super::disk::retention::FolderSpace;
 use super::labels::NodeLabels;
 use super::offer::Offer;
+use super::pool::FOLLOW_INTERVAL;
 use super::question::{
     FindFolder, FollowSource, HoldQuery, HoldReport, HoldState, ListFolder, OfferQuery,
     OfferSummary, ReadSmallFiles, ReportHold,
@@ -40,9 +41,6 @@ const REASON_CHARS_MAX: usize = 400;
 /// The shortest delay between the attempts that a wait triggers to find out whether a rate limit
 /// has ended.
 const RATE_LIMITED_RETRY_DELAY_MIN: Duration = Duration::from_secs(5);
-
-/// How often a node looks whether it has caught up with a member, and so the most that it lags.
-const FOLLOW_INTERVAL: Duration = Duration::from_millis(50);
 
 /// One version of the configuration's section `hold`.
 #[derive(Clone)]
@@ -124,10 +122,12 @@ impl EntryState {
     /// that has told it so at `told_at`.
     fn is_behind(&self, version: &str, told_at: Instant) -> bool {
         let has_tried = self.last_attempt_at >= Some(told_at);
-        let cannot_try = self.is_refused || self.is_upstream_paused();
+        // A node that has failed keeps to its backoff, or failing nodes would wake each other.
+        let cannot_try = self.may_be_outdated || self.is_upstream_paused();
+        let progress = self.progress_report();
         self.is_ready
             && self.commit_or_digest.as_deref() != Some(version)
-            && !self.progress_report().is_staged
+            && (!progress.is_staged || progress.is_superseded)
             && !has_tried
             && !cannot_try
     }
@@ -358,6 +358,15 @@ impl HoldStatus {
         else {
             return;
         };
+        if let Some(progress) = self
+            .entry_state(&entry.name)
+            .and_then(|state| state.progress)
+        {
+            progress.update(|report| {
+                let own = report.supersedable_version.as_ref();
+                report.is_superseded |= own.is_some_and(|own| *own != question.version);
+            });
+        }
         while let Some(state) = self.entry_state(&entry.name)
             && state.is_behind(&question.version, told_at)
         {

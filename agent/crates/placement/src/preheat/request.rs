@@ -133,10 +133,11 @@ impl PreheatRequest {
     fn bucket_login(&self, bucket: &BucketSource) -> Result<BucketLogin, String> {
         let cloud = bucket.name.cloud;
         let login = self.variables.clone().unwrap_or_default().portable(cloud);
-        let endpoint = self.endpoint.as_deref().or(login.endpoint());
         let own = BucketLogin::from_environment(cloud);
-        let without_slash = |url: Option<&str>| url.map(|url| url.trim_end_matches('/').to_owned());
-        if endpoint.is_none() || without_slash(endpoint) == without_slash(own.endpoint()) {
+        let without_slash = |url: &str| url.trim_end_matches('/').to_owned();
+        let endpoint = self.endpoint.as_deref().map(without_slash);
+        let is_own_endpoint = endpoint.is_none() || endpoint == own.endpoint().map(without_slash);
+        if is_own_endpoint && !login.names_other_store_than(&own) {
             return Ok(login.or_environment(cloud));
         }
         if self.metadata_service {

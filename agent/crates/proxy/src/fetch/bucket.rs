@@ -1,7 +1,7 @@
 //! Fetches one version of a bucket's prefix. Its objects take the path of any file, by signed URLs.
 
-use darter_hub::revision::{Revision, RevisionFile};
-use darter_sources::bucket::{Bucket, BucketSource};
+use darter_hub::revision::RevisionFile;
+use darter_sources::bucket::{Bucket, BucketListing, BucketSource};
 
 use super::error::FetchError;
 use super::session::Session;
@@ -11,19 +11,19 @@ use crate::outcome::Reply;
 /// A bucket, and the version that its first listing has shown.
 pub(super) struct ListedBucket {
     bucket: Bucket,
-    pub(super) revision: Revision,
+    pub(super) listing: BucketListing,
 }
 
 impl ListedBucket {
     pub(super) async fn new(session: &Session, source: &BucketSource) -> Result<Self, FetchError> {
         let upstream = session.fetcher.services().upstream.clone();
         let bucket = Bucket::new(source.clone(), &session.credentials.bucket, upstream)?;
-        let revision = bucket.list().await?.revision;
-        Ok(Self { bucket, revision })
+        let listing = bucket.list().await?;
+        Ok(Self { bucket, listing })
     }
 
     pub(super) async fn confirm(&self) -> Result<(), FetchError> {
-        Ok(self.bucket.confirm(&self.revision).await?)
+        Ok(self.bucket.confirm(&self.listing).await?)
     }
 
     /// Sends `request`, which is for `object`, with a new signature.

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use darter_common::image::MANIFEST_BYTES_MAX;
 use darter_common::registry::{Resource, sibling_url};
+use darter_config::WhenRegistryDown;
 use darter_hub::revision::{Revision, RevisionFile};
 use darter_sources::bucket::BucketSource;
 use futures_util::FutureExt as _;
@@ -76,7 +77,9 @@ impl Fetch {
                     .await
             }
             Source::File(..) => Ok(None),
-            Source::Bucket(source) => Ok(self.bucket(source).await?.revision.commit.clone()),
+            Source::Bucket(source) => {
+                Ok(self.bucket(source).await?.listing.revision.commit.clone())
+            }
             Source::Artifact(url, patterns) => match image::digest(&self.session, url).await? {
                 Some(digest) => Ok(Some(digest.to_string())),
                 None => Ok(artifact::list(&self.session, url, patterns).await?.commit),
@@ -102,7 +105,7 @@ impl Fetch {
                 return HubModel::new(session, model)?.list(version, patterns).await;
             }
             Source::File(url, _) => &Revision::from_url(url),
-            Source::Bucket(source) => &self.bucket(source).await?.revision,
+            Source::Bucket(source) => &self.bucket(source).await?.listing.revision,
             Source::Artifact(url, patterns) => {
                 &artifact::list(session, &at_version(url), patterns).await?
             }
@@ -111,6 +114,23 @@ impl Fetch {
             items: revision.files().to_vec(),
             ..Listing::default()
         })
+    }
+
+    /// Returns whether the setting `when_registry_down` lets the cluster stand in for the source.
+    #[must_use]
+    pub fn allows_stale(&self) -> bool {
+        let url = match &self.source {
+            Source::Image(url, _) | Source::Artifact(url, _) | Source::File(url, _) => {
+                Some(url.clone())
+            }
+            Source::Model(..) => self.session.fetcher.hub_url().cloned(),
+            Source::Bucket(source) => {
+                let endpoint = source.endpoint(&self.session.credentials.bucket);
+                endpoint.ok().and_then(|url| url.parse().ok())
+            }
+        };
+        let route = url.and_then(|url| self.session.direct_route(&url));
+        route.is_some_and(|route| route.outage_policy != WhenRegistryDown::Deny)
     }
 
     /// Fails if a bucket has changed since it was listed. The versions of other sources cannot.

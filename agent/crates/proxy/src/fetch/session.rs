@@ -172,7 +172,7 @@ impl Session {
             .documents()
     }
 
-    fn direct_route(&self, url: &Uri) -> Option<ClientRequest> {
+    pub(super) fn direct_route(&self, url: &Uri) -> Option<ClientRequest> {
         let request = self.request(Method::GET, url);
         let routes = self.fetcher.identifier.route_own(&request, SignIn::Plain);
         routes.ok().map(|(direct, _)| direct)

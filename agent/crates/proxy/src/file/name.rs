@@ -83,7 +83,8 @@ pub(crate) fn for_version(
             .headers
             .insert(COOKIE, HeaderValue::from_static("any"));
     }
-    if hashed_request.has_credentials() {
+    // Each node has its own token for a bucket, and proves its access with a GET too.
+    if hashed_request.has_credentials() && !is_object {
         name.add_field(hashed_request.credential_hash().as_bytes());
     }
     // A client's own filter may hide a parameter that selects the file, so only clients with the

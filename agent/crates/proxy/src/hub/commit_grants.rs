@@ -34,8 +34,8 @@ pub(super) struct CommitGrants(Mutex<GrantCache<Key, Arc<CommitGrant>>>);
 struct CommitGrant {
     /// Whether the hub redirects for the files in LFS.
     redirects_to_storage: bool,
-    /// The commit's files by their paths.
-    listing: OnceCell<BTreeMap<String, ListedFile>>,
+    /// The commit's files by their paths. A renewed grant takes them over.
+    listing: Arc<OnceCell<BTreeMap<String, ListedFile>>>,
     downloaded_paths: Mutex<BTreeSet<String>>,
 }
 
@@ -69,17 +69,23 @@ impl HubRequest<'_> {
         if !proves_all_files || hub_facts.is_renamed(file) {
             return;
         }
+        let key = self.commit_key(hub_facts, commit);
+        let listing = self
+            .grants
+            .commits
+            .get(&key)
+            .map(|grant| grant.listing.clone());
         let now = Instant::now();
         let grant = CachedCheck {
             value: Arc::new(CommitGrant {
                 redirects_to_storage: file.redirects_to_storage,
-                listing: OnceCell::new(),
+                listing: listing.unwrap_or_default(),
                 downloaded_paths: Mutex::default(),
             }),
             asked_at: now,
             expires_at: now + GRANT_TTL,
         };
-        lock(&self.grants.commits.0).insert(self.commit_key(hub_facts, commit), grant);
+        lock(&self.grants.commits.0).insert(key, grant);
     }
 
     /// Makes the client's next download of `file` ask the hub.

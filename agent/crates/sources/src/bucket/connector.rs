@@ -9,7 +9,8 @@ use bytes::Bytes;
 use darter_common::bucket::BucketName;
 use darter_common::http::BoxError;
 use darter_common::readable::error_chain;
-use darter_upstream::{Upstream, UpstreamRequestBody};
+use darter_upstream::dial::DialError;
+use darter_upstream::{Upstream, UpstreamError, UpstreamRequestBody};
 use http::header::HOST;
 use http::{Response, Uri};
 use http_body_util::{BodyExt as _, Limited};
@@ -99,7 +100,7 @@ impl Connector {
             Ok::<_, BoxError>(Response::from_parts(head, body.to_bytes()))
         };
         let response = match timeout(RESPONSE_TIMEOUT, exchange).await {
-            Ok(response) => response.map_err(|error| error_chain(&*error)),
+            Ok(response) => response.map_err(|error| describe(&error)),
             Err(_) => Err(format!("no response in {} s", RESPONSE_TIMEOUT.as_secs())),
         };
         let response = response.map_err(|reason| {
@@ -134,6 +135,15 @@ impl Connector {
             }
             _ => code,
         }
+    }
+}
+
+fn describe(error: &BoxError) -> String {
+    match error.downcast_ref() {
+        Some(UpstreamError::Dial(DialError::ServerLacksTls { .. })) => {
+            "it speaks HTTP, not HTTPS: begin the endpoint with http://".to_owned()
+        }
+        _ => error_chain(&**error),
     }
 }
 

@@ -3,6 +3,7 @@
 use std::error::Error;
 use std::iter::successors;
 
+use darter_common::readable::sanitized;
 use darter_hub::revision::{FILES_MAX, RevisionError, is_outage_or_rate_limit};
 use http::StatusCode;
 
@@ -50,7 +51,8 @@ impl BucketError {
 impl From<object_store::Error> for BucketError {
     fn from(error: object_store::Error) -> Self {
         if let object_store::Error::InvalidPath { source } = &error {
-            let reason = source.to_string().escape_debug().to_string();
+            let reason = source.to_string();
+            let reason = sanitized(&reason);
             return Self::Unusable(format!("an object's name cannot be a file's: {reason}"));
         }
         let mut causes = successors(Some(&error as &dyn Error), |&cause| cause.source());

@@ -11,6 +11,7 @@ use self::Kind::{Identity, Key, LocalSetting, Setting};
 pub(super) const S3_ENDPOINT: &str = "AWS_ENDPOINT_URL";
 pub(super) const S3_REGION: &str = "AWS_REGION";
 pub(super) const AZURE_ACCOUNT: &str = "AZURE_STORAGE_ACCOUNT_NAME";
+pub(super) const AZURE_KEY: &str = "AZURE_STORAGE_ACCOUNT_KEY";
 pub(super) const AZURE_SAS: &str = "AZURE_STORAGE_SAS_TOKEN";
 const GOOGLE_KEY: &str = "GOOGLE_SERVICE_ACCOUNT_KEY";
 const GOOGLE_KEY_FILE: &str = "GOOGLE_APPLICATION_CREDENTIALS";
@@ -50,7 +51,7 @@ const VARIABLES: [(Cloud, &str, Kind); 23] = [
     (S3, "AWS_METADATA_ENDPOINT", LocalSetting),
     (Google, GOOGLE_KEY, Key),
     (Google, GOOGLE_KEY_FILE, Identity),
-    (Azure, "AZURE_STORAGE_ACCOUNT_KEY", Key),
+    (Azure, AZURE_KEY, Key),
     (Azure, AZURE_SAS, Key),
     (Azure, "AZURE_CLIENT_SECRET", Key),
     (Azure, AZURE_ACCOUNT, Setting),
@@ -70,12 +71,8 @@ const SPELLINGS: [(&str, &[&str]); 5] = [
     ),
     (AZURE_ACCOUNT, &[AZURE_ACCOUNT, "AZURE_STORAGE_ACCOUNT"]),
     (
-        "AZURE_STORAGE_ACCOUNT_KEY",
-        &[
-            "AZURE_STORAGE_ACCOUNT_KEY",
-            "AZURE_STORAGE_KEY",
-            "AZURE_STORAGE_ACCESS_KEY",
-        ],
+        AZURE_KEY,
+        &[AZURE_KEY, "AZURE_STORAGE_KEY", "AZURE_STORAGE_ACCESS_KEY"],
     ),
 ];
 
@@ -158,6 +155,16 @@ impl BucketLogin {
         self.has(Key)
     }
 
+    /// Returns whether a variable names another store than those of `other` do.
+    #[must_use]
+    pub fn names_other_store_than(&self, other: &Self) -> bool {
+        let differs = |name| {
+            self.get(name)
+                .is_some_and(|value| other.get(name) != Some(value))
+        };
+        differs(S3_ENDPOINT) || differs(AZURE_ACCOUNT) && other.get(AZURE_ACCOUNT).is_some()
+    }
+
     /// Returns the store's URL, if a variable has one.
     #[must_use]
     pub fn endpoint(&self) -> Option<&str> {
@@ -224,6 +231,7 @@ fn parse_lines(text: &str) -> Result<BTreeMap<String, String>, String> {
             "endpoint_url" => S3_ENDPOINT.to_owned(),
             name => name.to_uppercase(),
         };
+        let (value, _comment) = value.split_once(" #").unwrap_or((value, ""));
         let value = value.trim().trim_matches(['"', '\'']).to_owned();
         let is_known = kind_of(&name).is_some();
         if variables.insert(name, value).is_some() && is_known {
@@ -246,7 +254,7 @@ mod tests {
         for text in [
             "AWS_ACCESS_KEY_ID=id\nAWS_SECRET_ACCESS_KEY=a/b=",
             "\u{feff}# ours\r\nexport AWS_ACCESS_KEY_ID='id'\r\nexport AWS_SECRET_ACCESS_KEY=\"a/b=\"\r\n",
-            "[default]\naws_access_key_id = id\naws_secret_access_key = a/b=\n",
+            "[default]\naws_access_key_id = id # ours\naws_secret_access_key = a/b=\n",
             r#"{"AWS_ACCESS_KEY_ID": "id\n", "AWS_SECRET_ACCESS_KEY": "a/b=", "other": "x"}"#,
         ] {
             assert_eq!(json!(BucketLogin::parse(S3, text).unwrap()), expected);

@@ -1,21 +1,23 @@
 //! Configures `object_store` for one bucket.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use darter_common::bucket::{Cloud, parse_endpoint};
 use darter_upstream::Upstream;
-use http::{Method, Uri};
+use http::header::AUTHORIZATION;
+use http::{HeaderMap, HeaderValue, Method, Uri};
 use object_store::aws::AmazonS3Builder;
-use object_store::azure::MicrosoftAzureBuilder;
-use object_store::gcp::GoogleCloudStorageBuilder;
+use object_store::azure::{AzureCredential, AzureCredentialProvider, MicrosoftAzureBuilder};
+use object_store::gcp::{GcpCredentialProvider, GoogleCloudStorageBuilder};
 use object_store::path::Path;
 use object_store::signer::Signer;
 use object_store::{ObjectStore, RetryConfig};
 use url::Url;
 
+use super::azure::{self, AccountKey};
 use super::connector::Connector;
-use super::login::{AZURE_ACCOUNT, AZURE_SAS, S3_REGION};
+use super::login::{AZURE_ACCOUNT, AZURE_KEY, AZURE_SAS, S3_REGION};
 use super::{BucketError, BucketLogin, BucketSource};
 
 /// How long a signed URL works. Each download signs its own.
@@ -35,6 +37,10 @@ pub(super) struct Store {
 enum Signing {
     Anonymous,
     Presigned(Arc<dyn Signer>),
+    AzureKey(Box<AccountKey>),
+    /// An identity's token goes in a header, because signing a URL with it needs further rights.
+    AzureToken(AzureCredentialProvider),
+    GoogleToken(GcpCredentialProvider),
     /// Azure's shared access signature, which is the same query for each object.
     Query(String),
 }
@@ -104,8 +110,8 @@ impl Store {
         };
         // The three builders have these methods, but no trait.
         macro_rules! build {
-            ($builder:ident, $with_bucket:ident, $with_endpoint:ident, $endpoint:expr) => {{
-                let mut builder = $builder::new();
+            ($builder:expr, $with_bucket:ident, $with_endpoint:ident, $endpoint:expr) => {{
+                let mut builder = $builder;
                 for (key, value) in login.options() {
                     builder = builder.with_config(key.parse()?, value);
                 }
@@ -115,34 +121,52 @@ impl Store {
                     .with_skip_signature(is_anonymous)
                     .with_retry(retry)
                     .with_http_connector(connector);
-                let store = Arc::new(builder.build().map_err(|_| malformed_login(name.cloud))?);
-                (store.clone() as _, store as _)
+                Arc::new(builder.build().map_err(|_| malformed_login(name.cloud))?)
             }};
         }
-        let (objects, signer): (Arc<dyn ObjectStore>, Arc<dyn Signer>) = match name.cloud {
-            Cloud::S3 => build!(AmazonS3Builder, with_bucket_name, with_endpoint, endpoint),
-            Cloud::Google => {
-                build!(
-                    GoogleCloudStorageBuilder,
+        let (objects, signing): (Arc<dyn ObjectStore>, _) = match name.cloud {
+            Cloud::S3 => {
+                let store = build!(
+                    AmazonS3Builder::new(),
                     with_bucket_name,
-                    with_base_url,
-                    &endpoint
-                )
-            }
-            Cloud::Azure => {
-                azure_account(login)?;
-                build!(
-                    MicrosoftAzureBuilder,
-                    with_container_name,
                     with_endpoint,
                     endpoint
-                )
+                );
+                (store.clone(), Signing::Presigned(store))
+            }
+            Cloud::Google => {
+                let mut builder = GoogleCloudStorageBuilder::new();
+                // Without any credentials, the library would read those of gcloud.
+                if is_anonymous {
+                    builder = builder.with_bearer_token("");
+                }
+                let store = build!(builder, with_bucket_name, with_base_url, &endpoint);
+                let signing = if login.has_credentials() {
+                    Signing::Presigned(store.clone())
+                } else {
+                    Signing::GoogleToken(store.credentials().clone())
+                };
+                (store, signing)
+            }
+            Cloud::Azure => {
+                let account = azure_account(login)?;
+                let builder = MicrosoftAzureBuilder::new();
+                let store = build!(builder, with_container_name, with_endpoint, endpoint);
+                let signing = match (login.get(AZURE_KEY), login.get(AZURE_SAS)) {
+                    (Some(key), _) => {
+                        let key = AccountKey::new(account, &name.bucket, key);
+                        Signing::AzureKey(Box::new(key.ok_or_else(|| malformed_login(name.cloud))?))
+                    }
+                    (None, Some(query)) => Signing::Query(query.trim_start_matches('?').to_owned()),
+                    (None, None) => Signing::AzureToken(store.credentials().clone()),
+                };
+                (store, signing)
             }
         };
-        let signing = match login.get(AZURE_SAS) {
-            Some(query) => Signing::Query(query.trim_start_matches('?').to_owned()),
-            None if is_anonymous => Signing::Anonymous,
-            None => Signing::Presigned(signer),
+        let signing = if is_anonymous {
+            Signing::Anonymous
+        } else {
+            signing
         };
         Ok(Self {
             objects,
@@ -158,22 +182,51 @@ impl Store {
         url.as_str().parse().ok()
     }
 
-    /// Signs a result of [`Self::url_of`].
-    pub(super) async fn sign(&self, url: &Uri) -> Result<Uri, BucketError> {
+    /// Returns the URL and the headers with which a result of [`Self::url_of`] can be read.
+    pub(super) async fn sign(&self, url: &Uri) -> Result<(Uri, HeaderMap), BucketError> {
+        let key = url.path().strip_prefix(self.bucket_url.path());
+        let key =
+            Path::from_url_path(key.unwrap_or_default()).map_err(object_store::Error::from)?;
+        let mut headers = HeaderMap::new();
         let signed = match &self.signing {
-            Signing::Anonymous => return Ok(url.clone()),
+            Signing::Anonymous => url.to_string(),
             Signing::Query(query) => format!("{url}?{query}"),
-            Signing::Presigned(signer) => {
-                let key = url.path().strip_prefix(self.bucket_url.path());
-                let key = Path::from_url_path(key.unwrap_or_default());
-                let key = key.map_err(object_store::Error::from)?;
-                let signed = signer.signed_url(Method::GET, &key, SIGNATURE_LIFETIME);
-                signed.await?.into()
+            Signing::Presigned(signer) => signer
+                .signed_url(Method::GET, &key, SIGNATURE_LIFETIME)
+                .await?
+                .into(),
+            Signing::AzureKey(account_key) => {
+                let expiry = SystemTime::now() + SIGNATURE_LIFETIME;
+                format!("{url}?{}", account_key.sign(key.as_ref(), expiry))
+            }
+            Signing::AzureToken(provider) => {
+                if let AzureCredential::BearerToken(token) = &*provider.get_credential().await? {
+                    headers.insert(AUTHORIZATION, bearer(token)?);
+                }
+                headers.insert("x-ms-version", HeaderValue::from_static(azure::API_VERSION));
+                url.to_string()
+            }
+            Signing::GoogleToken(provider) => {
+                headers.insert(
+                    AUTHORIZATION,
+                    bearer(&provider.get_credential().await?.bearer)?,
+                );
+                url.to_string()
             }
         };
-        let invalid = |_| BucketError::Unusable("the credentials give no valid URL".to_owned());
-        signed.parse().map_err(invalid)
+        Ok((signed.parse().map_err(unusable_credentials)?, headers))
     }
+}
+
+fn bearer(token: &str) -> Result<HeaderValue, BucketError> {
+    let mut value =
+        HeaderValue::try_from(format!("Bearer {token}")).map_err(unusable_credentials)?;
+    value.set_sensitive(true);
+    Ok(value)
+}
+
+fn unusable_credentials<E>(_: E) -> BucketError {
+    BucketError::Unusable("the credentials have characters that no request can carry".to_owned())
 }
 
 fn malformed_login(cloud: Cloud) -> BucketError {

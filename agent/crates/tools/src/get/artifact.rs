@@ -65,7 +65,8 @@ pub(super) async fn run(
     let output = args.options.output.clone().unwrap_or_else(default_folder);
     let work = async |download: &FolderDownload<'_>| {
         let revision = files.list(patterns).await?;
-        let staged = StagedFolder::open(&output, revision.commit.as_deref().unwrap_or_default())?;
+        let staged =
+            StagedFolder::open(&output, revision.commit.as_deref().unwrap_or_default()).await?;
         download
             .download_all(&files, revision.files(), &staged.path)
             .await?;
@@ -75,10 +76,13 @@ pub(super) async fn run(
         let folder = staged.path.clone();
         let patterns = patterns.clone();
         match spawn_blocking(move || expand_archives(&revision, &patterns, &folder)).await? {
-            Ok(paths) => staged.publish(paths.iter().map(String::as_str)),
+            Ok(paths) => {
+                download.set_file_count(paths.len());
+                staged.publish(paths.iter().map(String::as_str))
+            }
             Err(error) => {
                 staged.discard()?;
-                bail!("an archive of the artifact cannot be used: {error:#}")
+                bail!("the artifact's archives give no folder: {error:#}")
             }
         }
     };

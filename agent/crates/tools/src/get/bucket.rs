@@ -8,7 +8,7 @@ use darter_common::bucket::BucketName;
 use darter_common::model::FilePatterns;
 use darter_common::terminal;
 use darter_hub::revision::RevisionFile;
-use darter_sources::bucket::{Bucket, BucketError, BucketListing, BucketLogin, BucketSource};
+use darter_sources::bucket::{Bucket, BucketError, BucketLogin, BucketSource};
 use http::StatusCode;
 
 use super::folder::{self, FileSource, FolderDownload, listed_file_request};
@@ -78,12 +78,10 @@ impl<'a> BucketFiles<'a> {
         download: &FolderDownload<'_>,
         output: &Path,
     ) -> anyhow::Result<()> {
-        let BucketListing {
-            revision,
-            is_object,
-        } = self.bucket.list().await?;
+        let listing = self.bucket.list().await?;
+        let revision = &listing.revision;
         let files = revision.files();
-        if is_object {
+        if listing.is_object {
             return download.download_one(self, &files[0]).await;
         }
         let has_checksum = !self.context.options.expected_checksums().is_empty();
@@ -91,20 +89,18 @@ impl<'a> BucketFiles<'a> {
             !has_checksum,
             "--digest and --md5 are for one object, and not for a prefix"
         );
-        let staged = StagedFolder::open(output, revision.commit.as_deref().unwrap_or_default())?;
+        let staged =
+            StagedFolder::open(output, revision.commit.as_deref().unwrap_or_default()).await?;
         download.download_all(self, files, &staged.path).await?;
         if download.has_failed_files() {
             return Ok(());
         }
-        self.bucket.confirm(&revision).await?;
+        self.bucket.confirm(&listing).await?;
         staged.publish(files.iter().map(|file| file.path.as_str()))
     }
 }
 
 impl FileSource for BucketFiles<'_> {
-    // The staged folder belongs to one version.
-    const TRUSTS_LENGTH: bool = true;
-
     async fn request(&self, file: &RevisionFile) -> anyhow::Result<FileRequest> {
         let (url, headers) = self.bucket.sign(file).await?;
         let mut request = listed_file_request(&self.context, file)?;

@@ -10,7 +10,9 @@ use std::time::{Duration, Instant};
 
 use darter_common::hash::DigestHasher;
 use darter_common::readable::error_chain;
-use darter_hub::revision::{RateLimitWaits, RateLimited, RevisionFile};
+use darter_hub::revision::{
+    CONCURRENT_FILES, CONCURRENT_LARGE_FILES, RateLimitWaits, RateLimited, RevisionFile,
+};
 use darter_tracker::Digest;
 use futures_util::future::OptionFuture;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
@@ -20,26 +22,22 @@ use tokio::time::sleep;
 
 use super::check::ExpectedChecksum;
 use super::index::{FileCounts, print_summary};
-use super::output::OutputPath;
+use super::output::{OutputError, OutputPath};
 use super::progress::{ProgressReporter, TransferMeter};
 use super::request::AttemptError;
 use super::transfer::TransferError;
 use super::{FileRequest, GetContext, fetch_and_describe, run_interruptibly};
 use crate::progress::DisplayMode;
 
-/// The agent opens several connections for each large file, so more would only compete.
-const CONCURRENT_LARGE_FILES: usize = 4;
-const LARGE_FILE_BYTES_MIN: u64 = 4 << 20;
-
 const HASH_BUFFER_BYTES: usize = 1 << 20;
 
 /// What differs between the sources of a folder.
 pub(super) trait FileSource {
-    /// Small files are bound by round trips and syncs.
-    const CONCURRENT_FILES: usize = 32;
+    const CONCURRENT_FILES: usize = CONCURRENT_FILES;
 
-    /// Whether a file of the listed length in the target folder is the listed one.
-    const TRUSTS_LENGTH: bool = false;
+    /// Whether the files go into a staged folder. That belongs to one version, so a file of the listed
+    /// length is the listed one.
+    const IS_STAGED: bool = true;
 
     /// Is called for each attempt, because a signature or a token may have expired.
     async fn request(&self, file: &RevisionFile) -> anyhow::Result<FileRequest>;
@@ -107,16 +105,23 @@ impl FolderDownload<'_> {
         self.begin(files);
         let large_files = &Semaphore::new(CONCURRENT_LARGE_FILES);
         let download = async |file: &RevisionFile| {
-            let is_large = file.size >= Some(LARGE_FILE_BYTES_MIN);
+            let is_large = file.is_large();
             let _permit = OptionFuture::from(is_large.then(|| large_files.acquire())).await;
             let path = folder.join(&file.path);
-            if is_downloaded(&path, file, S::TRUSTS_LENGTH).await {
+            if is_downloaded(&path, file, S::IS_STAGED).await {
                 self.counts.borrow_mut().skipped += 1;
                 self.meter.add_done_bytes(file.size.unwrap_or(0) as usize);
                 return Ok(());
             }
-            self.download(source, file, &path, &self.output.join(&file.path))
-                .await
+            let target = OutputPath::new(&path).map(|mut target| {
+                target.is_staged = S::IS_STAGED;
+                target
+            });
+            let name = match file.archive {
+                Some(_) => "an archive".to_owned(),
+                None => self.output.join(&file.path).display().to_string(),
+            };
+            self.download(source, file, target, &name).await
         };
         let files = stream::iter(files).map(Ok);
         files
@@ -124,14 +129,20 @@ impl FolderDownload<'_> {
             .await
     }
 
-    /// Downloads one file to the output path itself.
+    /// Downloads one file to the output path itself, or into it if that is a folder.
     pub(super) async fn download_one(
         &self,
         source: &impl FileSource,
         file: &RevisionFile,
     ) -> anyhow::Result<()> {
         self.begin(std::slice::from_ref(file));
-        self.download(source, file, self.output, self.output).await
+        let mut path = self.output.to_owned();
+        if path.is_dir() || path.as_os_str().as_encoded_bytes().ends_with(b"/") {
+            path.push(&file.path);
+        }
+        let name = path.display().to_string();
+        self.download(source, file, OutputPath::new(&path), &name)
+            .await
     }
 
     fn begin(&self, files: &[RevisionFile]) {
@@ -146,32 +157,17 @@ impl FolderDownload<'_> {
         self.counts.borrow().failed > 0
     }
 
-    /// Downloads one file to `path`, and reports the outcome under the name `shown_path`.
+    /// Downloads one file to `target`, and reports the outcome under `name`.
     async fn download(
         &self,
         source: &impl FileSource,
         file: &RevisionFile,
-        path: &Path,
-        shown_path: &Path,
+        target: Result<OutputPath, OutputError>,
+        name: &str,
     ) -> anyhow::Result<()> {
-        let meter = &TransferMeter::of_file_in(self.meter);
-        let mut waits = RateLimitWaits::default();
-        let result = loop {
-            let request = source.request(file).await?;
-            let resumable_bytes = meter.resumable_bytes();
-            let result = match OutputPath::new(path) {
-                Ok(target) => {
-                    fetch_and_describe(self.context, &request, &target, self.progress, meter).await
-                }
-                Err(error) => Err(error.into()),
-            };
-            let has_expired = meter.resumable_bytes() > resumable_bytes
-                && matches!(status_of(&result).map(u16::from), Some(400 | 401 | 403));
-            match waits.next_retry_pause(&result) {
-                Some(pause) => wait_for_reset(self.progress, pause).await,
-                None if has_expired => {}
-                None => break result,
-            }
+        let result = match target {
+            Ok(target) => self.fetch_with_retries(source, file, &target).await?,
+            Err(error) => Err(error.into()),
         };
         let fatal_error = status_of(&result).and_then(|status| source.fatal_error(file, status));
         let mut counts = self.counts.borrow_mut();
@@ -181,7 +177,7 @@ impl FolderDownload<'_> {
                 Some((bytes.saturating_add(size), self.began.elapsed()));
         }
         let result = result
-            .map(|description| format!("{}: {description}", shown_path.display()))
+            .map(|description| format!("{name}: {description}"))
             .map_err(|error| error_chain(&error));
         // On a terminal, the progress bar takes the place of the result line of each file.
         let display_mode = match self.display_mode {
@@ -191,6 +187,36 @@ impl FolderDownload<'_> {
         self.progress
             .suspend(|| counts.print_and_count(&file.url, &result, display_mode));
         fatal_error.map_or(Ok(()), Err)
+    }
+
+    /// Waits out rate limits, and signs again if a signature has expired during the download.
+    async fn fetch_with_retries(
+        &self,
+        source: &impl FileSource,
+        file: &RevisionFile,
+        target: &OutputPath,
+    ) -> anyhow::Result<Result<String, TransferError>> {
+        let meter = &TransferMeter::of_file_in(self.meter);
+        let mut waits = RateLimitWaits::default();
+        loop {
+            let request = source.request(file).await?;
+            let resumable_bytes = meter.resumable_bytes();
+            let result =
+                fetch_and_describe(self.context, &request, target, self.progress, meter).await;
+            let has_expired = meter.resumable_bytes() > resumable_bytes
+                && matches!(status_of(&result).map(u16::from), Some(400 | 401 | 403));
+            match waits.next_retry_pause(&result) {
+                Some(pause) => wait_for_reset(self.progress, pause).await,
+                None if has_expired => {}
+                None => return Ok(result),
+            }
+        }
+    }
+
+    /// Makes the summary count the files of archives, and not the archives.
+    pub(super) fn set_file_count(&self, count: usize) {
+        let mut counts = self.counts.borrow_mut();
+        counts.fetched = count.saturating_sub(counts.skipped);
     }
 }
 

@@ -144,7 +144,7 @@ pub(super) fn print_summary(
         Ok(Ok(())) if failed == 0 && display_mode == DisplayMode::Silent => ExitCode::SUCCESS,
         Ok(Ok(())) if failed == 0 => terminal::print(&line),
         Ok(Ok(())) => terminal::fail(&line),
-        Ok(Err(error)) => terminal::fail(&format!("{error}\n{line}")),
+        Ok(Err(error)) => terminal::fail(&format!("{error:#}\n{line}")),
         Err(Interruption::StopSignal) => {
             terminal::print_to_stderr(&format!("stopped; run the same command to resume\n{line}"));
             ExitCode::from(EXIT_STOPPED)

@@ -101,6 +101,7 @@ struct HubFiles<'a>(&'a GetContext<'a>);
 impl FileSource for HubFiles<'_> {
     // Each request counts against the hub's rate limit, which the command must notice at once.
     const CONCURRENT_FILES: usize = 1;
+    const IS_STAGED: bool = false;
 
     async fn request(&self, file: &RevisionFile) -> anyhow::Result<FileRequest> {
         listed_file_request(self.0, file)

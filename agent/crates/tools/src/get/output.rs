@@ -23,6 +23,7 @@ use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
 use super::check::{ChecksumMismatch, ChecksumVerifier, ExpectedChecksum};
+pub(super) use part::boot_id;
 use part::{PartialFile, ResumePoint};
 
 /// How much of a partial file is compared with the upstream's before it is resumed.
@@ -74,7 +75,12 @@ impl OutputError {
 
 /// The output path.
 #[derive(Clone, Debug)]
-pub(super) struct OutputPath(PathBuf);
+pub(super) struct OutputPath {
+    path: PathBuf,
+    /// Whether the file waits in a staged folder. It is then not synced, as with `cp`, which would
+    /// take most of the time for many small files.
+    pub(super) is_staged: bool,
+}
 
 impl OutputPath {
     /// Validates a path and creates its directory.
@@ -98,14 +104,17 @@ impl OutputPath {
             _ => {
                 std::fs::create_dir_all(parent_directory(path))
                     .map_err(|source| OutputError::write_failed(path, source))?;
-                return Ok(Self(path.to_owned()));
+                return Ok(Self {
+                    path: path.to_owned(),
+                    is_staged: false,
+                });
             }
         };
         Err(OutputError::InvalidPath(message))
     }
 
     pub(super) fn path(&self) -> &Path {
-        &self.0
+        &self.path
     }
 }
 

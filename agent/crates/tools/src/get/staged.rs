@@ -1,30 +1,44 @@
 //! A hidden folder in the output folder, in which the files of one version wait until all are there.
 //! It stays after a failure, so that the same command resumes.
 
-use std::fs::{self, DirBuilder};
+use std::fs::{self, DirBuilder, File, TryLockError};
 use std::io;
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
+use tokio::time::sleep;
+
+use super::output::boot_id;
 
 const NAME_PREFIX: &str = ".darter-staged-";
+
+const LOCK_INTERVAL: Duration = Duration::from_millis(100);
 
 pub(super) struct StagedFolder {
     output: PathBuf,
     pub(super) path: PathBuf,
+    /// The output folder, locked against other invocations.
+    _lock: File,
 }
 
 impl StagedFolder {
-    /// Opens the folder of `version`, and deletes those of other versions.
-    pub(super) fn open(output: &Path, version: &str) -> anyhow::Result<Self> {
-        let name = format!(
-            "{NAME_PREFIX}{}",
-            &blake3::hash(version.as_bytes()).to_hex()[..16]
-        );
+    /// Waits for other downloads into `output`. Then opens the folder of `version`, and deletes those
+    /// of other versions.
+    pub(super) async fn open(output: &Path, version: &str) -> anyhow::Result<Self> {
+        let cannot_write = || format!("cannot write {}", output.display());
+        let lock = fs::create_dir_all(output).and_then(|()| File::open(output));
+        let lock = lock.with_context(cannot_write)?;
+        // Some network file systems cannot lock a folder, which is no reason to fail.
+        while matches!(lock.try_lock(), Err(TryLockError::WouldBlock)) {
+            sleep(LOCK_INTERVAL).await;
+        }
+        // The files are not synced, so they count only until the next boot.
+        let id = blake3::hash(format!("{version} {}", boot_id()).as_bytes());
+        let name = format!("{NAME_PREFIX}{}", &id.to_hex()[..16]);
         let path = output.join(&name);
         let create = || {
-            fs::create_dir_all(output)?;
             for entry in fs::read_dir(output)? {
                 let other = entry?.file_name();
                 if other != *name && other.as_encoded_bytes().starts_with(NAME_PREFIX.as_bytes()) {
@@ -37,13 +51,14 @@ impl StagedFolder {
                 .create(&path)?;
             path.symlink_metadata()
         };
-        let metadata = create().with_context(|| format!("cannot write {}", output.display()))?;
+        let metadata = create().with_context(cannot_write)?;
         // In a folder such as /tmp, another user may have put files under that name.
         let is_own = metadata.is_dir() && metadata.uid() == rustix::process::geteuid().as_raw();
         ensure!(is_own, "{} belongs to another user", path.display());
         Ok(Self {
             output: output.to_owned(),
             path,
+            _lock: lock,
         })
     }
 

@@ -118,6 +118,7 @@ impl From<RequestJson> for UpstreamRequest {
             verbatim: json.verbatim,
             namespace: json.namespace,
             redirects_to_storage: json.redirects_to_storage,
+            is_listed_object: false,
         }
     }
 }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use darter_common::model::is_commit;
 use darter_config::hold::HoldSource;
 use darter_hub::revision::RateLimited as _;
-use darter_proxy::fetch::{Credentials, Source};
+use darter_proxy::fetch::{Credentials, Fetch, Source};
 
 use super::HeldEntry;
 use crate::error::OrderError;
@@ -25,6 +25,10 @@ use crate::queue::Ticket;
 use crate::reconciler::{Attempt, MemberLocks};
 use crate::sink::hex_digits;
 
+/// How often an attempt starts over for a member's version. Nodes that go on seeing different versions
+/// then each keep their own.
+const RESTARTS_MAX: usize = 2;
+
 impl HeldEntry {
     /// Fetches the revision that the upstream has now, and describes it in `record`. In an outage, a
     /// node without a folder takes the version that the cluster has.
@@ -36,22 +40,47 @@ impl HeldEntry {
         let context = &*self.context.clone();
         // The place is taken at once, so that a later entry whose source responds sooner waits.
         let position = context.status.position_of(&self.entry.name);
-        let ticket = context.queue.enter(position, progress);
+        let mut ticket = context.queue.enter(position, progress);
         self.mark_held_on_disk().await?;
         let order = &context.order(&self.entry)?;
         let credentials = context.credentials(&self.entry).await?;
         self.access_key = Some(offer::access_key(&self.entry, &credentials));
-        let fetch = self.fetch_from_source(order, credentials, ticket, record, progress);
-        let error = match Box::pin(fetch).await {
-            Err(error) if is_versioned_folder(order) && !self.state.is_ready => error,
-            result => return result,
+        let mut restarts_left = RESTARTS_MAX;
+        let error = loop {
+            let may_restart = restarts_left > 0;
+            let fetch = self.fetch_from_source(
+                order,
+                credentials.clone(),
+                may_restart,
+                ticket,
+                record,
+                progress,
+            );
+            match Box::pin(fetch).await {
+                Err(OrderError::Superseded) if may_restart => restarts_left -= 1,
+                Err(error) if is_versioned_folder(order) && !self.state.is_ready => break error,
+                result => return result,
+            }
+            progress.update(|report| *report = ProgressReport::default());
+            ticket = context.queue.enter(position, progress);
         };
+        let fetcher = context.reconciler.proxy.fetcher().clone();
+        let allows_stale =
+            |credentials| Fetch::new(fetcher, order.source.clone(), credentials).allows_stale();
         // A rate limit ends within minutes, and the source may have a newer version.
-        if !error.is_outage_or_rate_limit() || error.pause().is_some() {
+        let is_outage = error.is_outage_or_rate_limit() && error.pause().is_none();
+        if !is_outage || !credentials.into_iter().next().is_some_and(allows_stale) {
             return Err(error);
         }
+        // A folder that was damaged is repaired, and never replaced by an older version.
+        let is_repair = self.record.entry_id == record.entry_id;
+        let held_version = self.record.commit.clone().filter(|_| is_repair);
+        record.commit = record
+            .commit
+            .take()
+            .or(held_version)
+            .or_else(|| self.pinned_version());
         let ticket = context.queue.enter(position, progress);
-        record.commit = record.commit.take().or_else(|| self.pinned_version());
         if !Box::pin(self.copy(record, progress, &ticket, &PoolMove::default())).await? {
             return Err(error);
         }
@@ -64,6 +93,7 @@ impl HeldEntry {
         &mut self,
         order: &Order,
         credentials: Vec<Credentials>,
+        may_restart: bool,
         ticket: Ticket<'_>,
         record: &mut HoldRecord,
         progress: &Progress,
@@ -82,6 +112,8 @@ impl HeldEntry {
         let is_current = self.state.is_ready && record.commit == self.record.commit;
         let pool_move = match (self.context.members(), record.commit.clone()) {
             (Some(members), Some(version)) if is_versioned_folder(order) && !is_current => {
+                let supersedable = may_restart.then(|| version.clone());
+                progress.update(|report| report.supersedable_version = supersedable);
                 let entry_id = record.entry_id;
                 PoolMove::begin(members, FollowSource { entry_id, version })
             }
@@ -91,12 +123,15 @@ impl HeldEntry {
         // A hub's model is not copied, because `/hf` needs the hub's documents and a grant too.
         let is_copied = match order.source {
             Source::Bucket(_) | Source::Artifact(..) if !is_current => {
-                let copied = Box::pin(self.copy(record, progress, &ticket, &pool_move)).await;
-                copied.unwrap_or_else(|error| {
-                    tracing::info!(entry = self.entry.name, %error, "no node's folder can be copied");
-                    progress.update(|report| *report = ProgressReport::default());
-                    false
-                })
+                match Box::pin(self.copy(record, progress, &ticket, &pool_move)).await {
+                    Ok(is_copied) => is_copied,
+                    Err(OrderError::Superseded) => return Err(OrderError::Superseded),
+                    Err(error) => {
+                        tracing::info!(entry = self.entry.name, %error, "no node's folder can be copied");
+                        progress.restart_download();
+                        false
+                    }
+                }
             }
             _ => false,
         };
@@ -193,7 +228,7 @@ impl HeldEntry {
         pool_move: &PoolMove,
     ) -> Result<bool, OrderError> {
         let context = &*self.context;
-        progress.update(|report| *report = ProgressReport::default());
+        progress.restart_download();
         let staging = &Staging::new(context, &self.entry.name, progress);
         let wanted = match record.commit.clone() {
             Some(version) => Wanted::Version(version),
@@ -226,7 +261,7 @@ impl HeldEntry {
         for file in &files {
             start_serving_from_file(context, file, HashCheck::Needed).await?;
         }
-        pool_move.wait_for_other_nodes(progress).await;
+        pool_move.wait_for_other_nodes(progress).await?;
         let publish = staging.on_disk(|disk, name| {
             disk.publish(name, &files)?;
             disk.replace_documents(name, &[] as &[&[u8]])?;

@@ -31,6 +31,9 @@ const NAME_BYTES_MAX: usize = 255;
 /// The size of the buffer through which an earlier invocation's bytes are read for hashing.
 const READ_BUFFER_BYTES: usize = 1024 * 1024;
 
+/// A shorter file of a staged folder is not worth a state file.
+const RESUMED_STAGED_BYTES_MIN: u64 = 1 << 20;
+
 /// The permissions of a file that only its owner may use.
 const PRIVATE_MODE: u32 = 0o600;
 
@@ -79,6 +82,7 @@ pub(super) struct PartialFile {
     /// Whether dropping this value leaves the partial file and the state file alone, because the
     /// download can be resumed or is already at its target.
     keep_on_drop: bool,
+    is_staged: bool,
 }
 
 impl PartialFile {
@@ -121,6 +125,7 @@ impl PartialFile {
                         file,
                         resume_key_hash,
                         keep_on_drop,
+                        is_staged: target.is_staged,
                     },
                     resume_point,
                 ));
@@ -152,6 +157,9 @@ impl PartialFile {
             .and_then(|()| self.file.rewind())
             .map_err(|error| self.write_error(error))?;
         self.check_free_space(length.unwrap_or(0))?;
+        if self.is_staged && length.is_some_and(|length| length < RESUMED_STAGED_BYTES_MIN) {
+            return Ok(());
+        }
         let Some(version) = version.and_then(|version| version.value().to_str().ok()) else {
             return Ok(());
         };
@@ -221,13 +229,21 @@ impl PartialFile {
     ) -> Result<(), OutputError> {
         self.keep_on_drop = false;
         verifier.verify()?;
-        let renamed = self.file.sync_all().and_then(|()| {
+        let synced = if self.is_staged {
+            Ok(())
+        } else {
+            self.file.sync_all()
+        };
+        let renamed = synced.and_then(|()| {
             self.remove_state()?;
             own::copy_access(&self.target, &self.file)?;
             fs::rename(&self.path, &self.target)
         });
         renamed.map_err(|source| OutputError::write_failed(&self.target, source))?;
         self.keep_on_drop = true;
+        if self.is_staged {
+            return Ok(());
+        }
         remove_abandoned(&self.target);
         // The rename is only durable once the directory is synced.
         let synced =
@@ -389,7 +405,7 @@ fn read_resume_point(
 }
 
 /// Returns the kernel's boot ID, or an empty string if it is unavailable.
-fn boot_id() -> String {
+pub(in crate::get) fn boot_id() -> String {
     fs::read_to_string("/proc/sys/kernel/random/boot_id")
         .unwrap_or_default()
         .trim()
