@@ -12,6 +12,7 @@
 //! | `entry` | the loop that fetches, checks and refreshes one entry |
 //! | `context` | the state that all entries share |
 //! | `selection`, `labels` | decide whether an entry selects this node |
+//! | `ids` | the hashes that identify an entry |
 //! | `credentials` | reads an entry's credentials |
 //! | `resume` | requests only the files of a revision that are missing |
 //! | `cached` | holds an image, or an entry that wants no folder, by pinning it in the cache |
@@ -34,6 +35,7 @@ mod disk;
 mod download;
 mod entry;
 mod folder;
+mod ids;
 mod labels;
 mod list;
 mod mounts;

@@ -13,7 +13,7 @@
 //!
 //! - `paths` and `resource` parse URLs.
 //! - `head` asks the hub to describe a file, `metadata` has the result, and `grants` caches it.
-//! - `commit_grants` lets that one answer cover the commit's other files, which its listing describes.
+//! - `by_listing` lets that one answer cover the commit's other files, by a grant in `commit_grants`.
 //! - `requests` derives the agent's requests from the client's.
 //! - `git_hash` verifies a file that has no SHA-256.
 //! - `redirect` follows redirects within the hub, and `listing` rewrites the API's responses.
@@ -24,6 +24,7 @@
 //!   `description` composes a commit's description from it.
 //! - `saved` lets a preheat or the setting `hold` use the responses that were saved for an outage.
 
+mod by_listing;
 mod commit_grants;
 mod description;
 mod file_url;
@@ -41,6 +42,7 @@ mod requests;
 mod resource;
 pub(crate) mod saved;
 mod stale;
+mod task;
 mod tree;
 
 use std::sync::Arc;
@@ -48,18 +50,16 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use darter_common::clock::WallTime;
-use darter_common::dot_segments::has_dot_segments;
 use darter_common::headers::list_elements;
 use darter_config::WhenRegistryDown;
 use darter_exchange::pull::PullError;
-use darter_facts::possession::per_upstream_task;
 use darter_metrics::MissReason;
-use darter_tracker::{Digest, TaskId};
+use darter_tracker::Digest;
 use darter_upstream::{UpstreamRequest, UpstreamRequestBody, content_range};
 use futures_util::TryStreamExt as _;
 use futures_util::future::BoxFuture;
 use http::header::{CONTENT_TYPE, RANGE};
-use http::{HeaderMap, HeaderValue, Method, Response, StatusCode, Uri};
+use http::{HeaderMap, HeaderValue, Method, Response, StatusCode};
 use tokio::time::timeout;
 
 use self::git_hash::GitHash;
@@ -70,6 +70,7 @@ use self::prepare::OutagePreparation;
 use self::requests::{uncompressed_file_request, whole_unconditional_request};
 pub(crate) use self::resource::HubResource;
 use self::stale::{FileBodyLocation, StaleContent, StaleHubResponse, StaleSearch};
+use self::task::task_for_digest;
 use crate::adapter::{Adapter, Content, ContentKind, Description, Grant, Services, VersionGuard};
 use crate::authorize::StaleTerms;
 use crate::client_request::{ClientRequest, FileHints};
@@ -87,9 +88,6 @@ use crate::{body, documents};
 
 /// The timeout for an additional request of the agent's own, made while a client waits.
 const API_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// The domain separator for the task names of a hub's files.
-const TASK_HASH_CONTEXT: &str = "darter: a repository of a hub of models";
 
 /// The hub's `X-Error-Message` for a token that it does not know. It is in lower case, because
 /// `list_elements` returns a header's values that way.
@@ -731,21 +729,6 @@ impl<'a> HubRequest<'a> {
             }),
         }
     }
-}
-
-/// Returns the task for a file with this digest. The task is scoped to the repository, because a
-/// repository's writers can claim any digest. A path with dot segments (`.` or `..`) has no task,
-/// because its repository is unknown.
-fn task_for_digest(hub: &Endpoint, url: &Uri, digest: Digest) -> Option<TaskId> {
-    if has_dot_segments(url.path()) {
-        return None;
-    }
-    // For the task's name, each repository counts as an upstream of its own.
-    let mut scope = blake3::Hasher::new_derive_key(TASK_HASH_CONTEXT);
-    scope
-        .update(hub.url.to_string().as_bytes())
-        .update(file_url::repository(url.path()).as_bytes());
-    per_upstream_task(digest, &scope)
 }
 
 /// Returns whether a response has a JSON body.

@@ -36,7 +36,7 @@ use darter_upstream::dial::link::UpstreamStream;
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use http::header::CONNECTION;
-use http::{HeaderValue, Method, Request, Response, StatusCode, Uri, Version};
+use http::{HeaderValue, Method, Request, Response, StatusCode, Version};
 use http_body_util::BodyExt as _;
 use hyper::body::{Body as _, Incoming};
 use hyper::upgrade::OnUpgrade;
@@ -618,7 +618,7 @@ impl Proxy {
 #[cfg(feature = "fuzzing")]
 impl Proxy {
     /// Returns the target of a CONNECT.
-    pub fn tunnel_target(uri: &Uri) -> Option<Server> {
+    pub fn tunnel_target(uri: &http::Uri) -> Option<Server> {
         tunnel::target(uri).ok()
     }
 

@@ -16,11 +16,12 @@ use darter_hub::revision::RateLimited as _;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::context::HoldContext;
+use super::ids::{content_id, entry_id, selection_id, source_id};
 use super::labels::LABELS_TTL;
 use super::list::remove;
-use super::offer::{self, Offer};
+use super::offer::Offer;
 use super::record::HoldRecord;
-use super::status::{EntryState, content_id, entry_id, selection_id};
+use super::status::EntryState;
 use super::{cached, folder, selection, upkeep};
 use crate::error::{DiskError, OrderError};
 use crate::order::ATTEMPT_TIMEOUT;
@@ -245,7 +246,7 @@ impl HeldEntry {
     fn offer(&self) -> Option<Offer> {
         Some(Offer {
             access_key: self.access_key.filter(|_| self.entry.wants_held_folder)?,
-            source_id: offer::source_id(&self.entry),
+            source_id: source_id(&self.entry),
             record: self.record.clone(),
             disk: self.context.disk.clone(),
         })

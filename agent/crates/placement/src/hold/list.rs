@@ -7,7 +7,7 @@ use std::io;
 use darter_config::hold::HoldEntry;
 
 use super::context::HoldContext;
-use super::status::{content_id, entry_id};
+use super::ids::{content_id, entry_id};
 use super::{cached, upkeep};
 
 /// Prepares the disk for the `starting` entries, which the agent is about to begin maintaining.

@@ -14,9 +14,9 @@ use darter_swarm::hash::add_field;
 use tokio::task::spawn_blocking;
 
 use super::disk::FolderDisk;
+use super::ids::selection_id;
 use super::question::{ListFolder, OfferQuery, OfferedFile, ReadSmallFiles, Wanted};
 use super::record::HoldRecord;
-use super::status::selection_id;
 use crate::sink::PlacedFile;
 
 /// The number of files that one job on the disk reads.
@@ -40,11 +40,6 @@ pub(super) fn access_key(entry: &HoldEntry, credentials: &[Credentials]) -> [u8;
         add_field(&mut key, serde_json::json!(bucket).to_string().as_bytes());
     }
     key.finalize().into()
-}
-
-/// Identifies an entry's source with its branch or tag.
-pub(super) fn source_id(entry: &HoldEntry) -> [u8; 32] {
-    blake3::derive_key("darter: the source of an entry", entry.source.as_bytes())
 }
 
 /// Returns whether a file travels in a message, because a pull would cost more than its bytes.

@@ -28,11 +28,11 @@ const REDOWNLOAD_BYTES_MAX: u64 = 64 << 10;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct HoldRecord {
     /// The hash of the entry's name, source and options when it was fetched; see
-    /// `status::entry_id`.
+    /// `ids::entry_id`.
     #[serde(rename = "entry")]
     pub(super) entry_id: [u8; 32],
     /// A hash that identifies the image, model or file. It stays the same if the entry is renamed,
-    /// or names another branch, tag or commit of the same model; see `status::content_id`.
+    /// or names another branch, tag or commit of the same model; see `ids::content_id`.
     #[serde(rename = "subject")]
     pub(super) content_id: [u8; 32],
     /// A hash of `content_id` and the entry's patterns. With `commit`, it determines the files.

@@ -11,8 +11,9 @@ use darter_exchange::questions::MemberClient;
 use futures_util::future::join_all;
 
 use super::context::HoldContext;
+use super::ids::entry_id;
 use super::question::{HoldQuery, HoldState, ReportHold};
-use super::status::{EntryState, entry_id};
+use super::status::EntryState;
 use crate::ranking::{self, STAND_INS_MAX};
 
 /// The number of members that are asked at once.

@@ -10,20 +10,19 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use darter_common::image::ARTIFACT_SCHEME;
 use darter_common::labels::LabelSelector;
 use darter_common::lock::lock;
 use darter_common::readable::abbreviated_list;
-use darter_config::hold::{ENTRIES_MAX, HoldEntry, HoldNodes, HoldSource};
+use darter_config::hold::{ENTRIES_MAX, HoldEntry, HoldNodes};
 use darter_config::{Config, Problems};
 use darter_exchange::command::MatchLabels;
 use darter_exchange::questions::Answerers;
 use darter_metrics::Metrics;
-use darter_swarm::hash::add_field;
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep};
 
 use super::disk::retention::FolderSpace;
+use super::ids::entry_id;
 use super::labels::NodeLabels;
 use super::offer::Offer;
 use super::pool::FOLLOW_INTERVAL;
@@ -463,50 +462,4 @@ impl HoldStatus {
             (name.as_str(), is_ready, missing_bytes)
         }));
     }
-}
-
-/// Identifies which image, model or file an entry names. The ID stays the same if the entry is
-/// renamed, or is changed to another branch, tag or commit of the same model.
-pub(super) fn content_id(entry: &HoldEntry) -> [u8; 32] {
-    let content = match entry.parsed_source() {
-        Ok(HoldSource::Model(model)) => model.name_without_revision(),
-        Ok(HoldSource::Artifact(name)) => {
-            format!(
-                "{ARTIFACT_SCHEME}{}",
-                name.full_name().qualified_repository()
-            )
-        }
-        _ => match &entry.endpoint {
-            Some(endpoint) => format!("{endpoint} {}", entry.source),
-            None => entry.source.clone(),
-        },
-    };
-    blake3::derive_key("darter: the subject of an entry", content.as_bytes())
-}
-
-/// Identifies the files that an entry selects of any version.
-pub(super) fn selection_id(entry: &HoldEntry) -> [u8; 32] {
-    let patterns = serde_json::json!(entry.patterns.to_include_and_exclude());
-    blake3::keyed_hash(&content_id(entry), patterns.to_string().as_bytes()).into()
-}
-
-/// Identifies an entry by its name and by what a node must have for it.
-pub(super) fn entry_id(entry: &HoldEntry) -> [u8; 32] {
-    let mut id = blake3::Hasher::new_derive_key("darter: an entry of hold");
-    add_field(&mut id, entry.name.as_bytes());
-    add_field(&mut id, entry.source.as_bytes());
-    id.update(&[entry.wants_held_folder.into(), entry.unpack.into()]);
-    // An entry without patterns for including or excluding files has the ID that earlier releases
-    // give it.
-    if !entry.patterns.is_empty() {
-        id.update(
-            serde_json::json!(entry.patterns.to_include_and_exclude())
-                .to_string()
-                .as_bytes(),
-        );
-    }
-    if let Some(endpoint) = &entry.endpoint {
-        add_field(&mut id, endpoint.to_string().as_bytes());
-    }
-    id.finalize().into()
 }

@@ -15,8 +15,9 @@ use futures_util::future::OptionFuture;
 use humantime::format_duration;
 use serde::{Deserialize, Serialize};
 
+use super::ids::entry_id;
 use super::question::{HoldQuery, HoldState, ReportHold};
-use super::status::{HoldStatus, entry_id};
+use super::status::HoldStatus;
 
 /// The line for an agent that has not applied the newest list of entries yet.
 const OUTDATED_LIST_LINE: &str = "this agent has not applied the newest ConfigMap yet. That takes \

@@ -28,14 +28,15 @@ use http::{HeaderMap, HeaderValue, StatusCode};
 use serde_json::Value;
 use tokio::sync::Semaphore;
 
+use super::description;
 use super::file_url::{self, COMMIT_HEADER};
 use super::git_hash::GitHash;
 use super::metadata::{ENTRY_NOT_FOUND_CODE, ERROR_CODE_HEADER, HubFile};
 use super::outage::HubFacts;
 use super::refs::HubRefs;
 use super::resource::{ALL_FILES_CLASS, DEFAULT_BRANCH, DESCRIPTION_QUERIES, HubItem};
+use super::task::task_for_digest;
 use super::tree::{FIRST_PAGE_QUERY, ListedFile, NextPage, SearchKind, SearchResult, TreeSearch};
-use super::{description, task_for_digest};
 use crate::adapter::Services;
 use crate::client_request::ClientRequest;
 use crate::documents;

@@ -21,11 +21,11 @@ use tokio::sync::Mutex;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, timeout};
 
+use super::context::{FileRequest, GetContext};
 use super::folder::{self, FileSource, FolderDownload, listed_file_request};
 use super::options::GetArgs;
 use super::request::describe_upstream_error;
 use super::staged::StagedFolder;
-use super::{FileRequest, GetContext};
 use crate::docker_credentials;
 use crate::progress::DisplayMode;
 

@@ -11,10 +11,10 @@ use darter_hub::revision::RevisionFile;
 use darter_sources::bucket::{Bucket, BucketError, BucketLogin, BucketSource};
 use http::StatusCode;
 
+use super::context::{FileRequest, GetContext};
 use super::folder::{self, FileSource, FolderDownload, listed_file_request};
 use super::options::GetArgs;
 use super::staged::StagedFolder;
-use super::{FileRequest, GetContext};
 use crate::progress::DisplayMode;
 
 /// How often the download starts over because the prefix has changed.

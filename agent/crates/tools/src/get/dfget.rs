@@ -24,13 +24,12 @@ use darter_config::dfget::DfgetConfig;
 use darter_config::quantity;
 use futures_util::future::LocalBoxFuture;
 
+use super::context::{GetContext, Interruption, run_interruptibly, state_directory};
 use super::options::{GetOptions, SourceUrl};
 use super::output::OutputError;
 use super::progress::{ProgressReporter, TransferMeter};
 use super::transfer::{BypassReason, TransferError, TransferEvent};
-use super::{
-    GetContext, Interruption, output_path, run_interruptibly, state_directory, tls_option_warnings,
-};
+use super::{output_path, tls_option_warnings};
 use crate::progress::DisplayMode;
 use log::{DfgetLog, Level};
 

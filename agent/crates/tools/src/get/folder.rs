@@ -21,12 +21,12 @@ use tokio::sync::Semaphore;
 use tokio::time::sleep;
 
 use super::check::ExpectedChecksum;
+use super::context::{FileRequest, GetContext, fetch_and_describe, run_interruptibly};
 use super::index::{FileCounts, print_summary};
 use super::output::{OutputError, OutputPath};
 use super::progress::{ProgressReporter, TransferMeter};
 use super::request::AttemptError;
 use super::transfer::TransferError;
-use super::{FileRequest, GetContext, fetch_and_describe, run_interruptibly};
 use crate::progress::DisplayMode;
 
 const HASH_BUFFER_BYTES: usize = 1 << 20;

@@ -23,10 +23,12 @@ use regex::Regex;
 use tokio::time::timeout;
 use url::Url;
 
+use super::context::{
+    EXIT_STOPPED, GetContext, Interruption, fetch_with_progress, run_interruptibly,
+};
 use super::output::OutputPath;
 use super::progress::TransferMeter;
 use super::request::describe_upstream_error;
-use super::{EXIT_STOPPED, GetContext, Interruption, fetch_with_progress, run_interruptibly};
 use crate::progress::DisplayMode;
 
 /// The most files and directories per invocation. Exceeding it fails the command.

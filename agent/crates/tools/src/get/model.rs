@@ -18,11 +18,11 @@ use http_body_util::{BodyExt as _, Limited};
 use tokio::time::timeout;
 use url::Url;
 
+use super::context::{FileRequest, GetContext};
 use super::folder::{self, FileSource, FolderDownload, listed_file_request, wait_for_reset};
 use super::progress::ProgressReporter;
 use super::request::describe_upstream_error;
 use super::transfer::TransferError;
-use super::{FileRequest, GetContext};
 use crate::progress::DisplayMode;
 use darter_hub::revision::{
     ApiResponse, HubApi, HubRepository, RESPONSE_BYTES_MAX, RateLimitWaits, RateLimited,

@@ -10,7 +10,9 @@ use clap::Parser as _;
 use darter_testing::{ScriptedReply, ScriptedServer, SeenRequest, reply};
 
 use super::output::OutputError;
+use super::transfer::{BypassReason, FetchedFile, TransferEvent};
 use super::*;
+use std::time::{Duration, Instant};
 
 /// The outcome of a call.
 struct CallResult {

@@ -18,7 +18,7 @@ use crate::hold::question::{FollowSource, OfferQuery, Wanted};
 use crate::hold::record::HoldRecord;
 use crate::hold::resume::Resumption;
 use crate::hold::staging::{HashCheck, Staging, start_serving_from_file};
-use crate::hold::{copy, offer};
+use crate::hold::{copy, ids, offer};
 use crate::order::{Destination, Order};
 use crate::progress::{Progress, ProgressReport};
 use crate::queue::Ticket;
@@ -232,7 +232,7 @@ impl HeldEntry {
         let staging = &Staging::new(context, &self.entry.name, progress);
         let wanted = match record.commit.clone() {
             Some(version) => Wanted::Version(version),
-            None => Wanted::LatestOf(offer::source_id(&self.entry)),
+            None => Wanted::LatestOf(ids::source_id(&self.entry)),
         };
         let found = match context.members().zip(self.access_key) {
             Some((members, access_key)) => {
