@@ -339,3 +339,20 @@ async fn an_outage_gives_no_older_version_for_a_damaged_one_and_nothing_under_de
         assert!(!folder(&stage, 0, "m").exists(), "{policy}");
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_file_that_was_edited_in_place_is_fetched_again() {
+    let (mut stage, _) = start(1).await;
+    let store = ObjectStore::start(&stage).await;
+    store.put("v1/", &version(1));
+    let entries = json!({"m": entry(&stage, &store, "v1/", KEY_ID)});
+    stage.restart_all(|it| it["hold"] = entries.clone()).await;
+    ready_on(&stage, "m", 1).await;
+    for name in ["config.json", "a.safetensors"] {
+        let path = folder(&stage, 0, "m").join(name);
+        fs::set_permissions(&path, fs::Permissions::from_mode(0o644)).unwrap();
+        fs::write(&path, "edited").unwrap();
+        let is_repaired = async || (fs::read(&path).ok()? == version(1)[name]).then_some(());
+        wait::within(READY_MAX, name, is_repaired).await;
+    }
+}

@@ -82,10 +82,17 @@ impl<'a> Staging<'a> {
         &self,
         files: Vec<PlacedFile>,
     ) -> Result<Vec<PlacedFile>, OrderError> {
+        let pulls = self.context.reconciler.pulls.clone();
         self.on_disk(move |disk, name| {
             disk.begin_revision(name, 0)?;
             let mut staged = Vec::new();
             for file in files {
+                if is_damaged(disk, &file) {
+                    if let Some(task) = file.task {
+                        pulls.stop_serving_from_file(task, file.length);
+                    }
+                    disk.discard_damaged(&file.key)?;
+                }
                 if disk.stage_if_complete(name, &file.path, &file.key)? {
                     staged.push(file);
                 }
@@ -251,6 +258,14 @@ impl Write for FileWriter {
     fn flush(&mut self) -> io::Result<()> {
         Ok(())
     }
+}
+
+/// Only a file without a task is read, because any other is hashed before the swarm serves it.
+fn is_damaged(disk: &FolderDisk, file: &PlacedFile) -> bool {
+    let stored = disk.stored_file_path(&file.key).metadata();
+    let has_length = stored.is_ok_and(|stored| stored.len() == file.length);
+    let is_intact = || has_length && (file.task.is_some() || disk.rehash_matches(&file.key));
+    disk.is_marked_complete(&file.key) && !is_intact()
 }
 
 /// Returns a key for a file whose bytes are not known yet.
