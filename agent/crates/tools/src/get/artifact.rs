@@ -240,9 +240,7 @@ fn expand_archives(
                 check_paths([file.path.as_str()].into_iter())?;
                 let path = folder.join(&file.path);
                 fs::create_dir_all(path.parent().unwrap_or(folder))?;
-                let mut output = File::create(path)?;
-                file.copy_to(&mut output)?;
-                output.sync_all()?;
+                file.copy_to(&mut File::create(path)?)?;
                 paths.push(file.path);
             }
             Ok(())

@@ -66,7 +66,7 @@ pub(super) struct FileCounts {
     pub(super) skipped: usize,
     pub(super) failed: usize,
     /// The total bytes of the fetched files, and the time until the last of them was complete. Only
-    /// the download of a model sets this, from the listed sizes.
+    /// the download of listed files sets this, from their sizes.
     pub(super) fetched_bytes_and_time: Option<(u64, Duration)>,
 }
 
