@@ -5,6 +5,7 @@
 //! the next moments in a ring of lists, and the few later events in a second heap.
 
 use std::collections::BinaryHeap;
+use std::time::Duration;
 
 use super::event::SimEvent;
 
@@ -16,6 +17,12 @@ pub const MILLISECOND: Nanos = 1_000_000;
 
 /// A second.
 pub const SECOND: Nanos = 1000 * MILLISECOND;
+
+/// Converts a duration.
+#[must_use]
+pub const fn nanos(duration: Duration) -> Nanos {
+    duration.as_nanos() as Nanos
+}
 
 /// A moment is 2^15 ns, or 33 us. It holds a few hundred events with ten thousand nodes.
 const MOMENT_BITS: u32 = 15;

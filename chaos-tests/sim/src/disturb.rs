@@ -4,6 +4,7 @@ use rand::RngExt as _;
 
 use super::agenda::{MILLISECOND, Nanos, SECOND};
 use super::event::{NodeNumber, SimEvent};
+use super::packets::IDLE;
 use super::world::SimWorld;
 
 /// The time for gossip to reach all members.
@@ -11,9 +12,6 @@ pub(crate) const GOSSIP: Nanos = 500 * MILLISECOND;
 
 /// The range of times that gossip takes to detect a death.
 const DETECTED: std::ops::Range<Nanos> = 6 * SECOND..8 * SECOND;
-
-/// The idle timeout of a connection.
-const IDLE: Nanos = 5 * SECOND;
 
 /// The duration of a freeze.
 const FROZEN_FOR: Nanos = 20 * SECOND;

@@ -9,6 +9,7 @@ use darter_tracker::PieceRange;
 
 use super::agenda::Nanos;
 use super::links::FlowId;
+use super::packets::Packet;
 
 /// The index of a node.
 pub type NodeNumber = u32;
@@ -27,6 +28,14 @@ pub enum SimEvent {
     LookAhead(NodeNumber, Nanos),
     /// A message about a layer arrives from another node.
     Said(NodeNumber, NodeNumber, LayerNumber, NodeMessage),
+    /// A packet without a message arrives from another node.
+    Packet(NodeNumber, NodeNumber, Packet),
+    /// The acknowledgement to another node can wait no longer.
+    AckDue(NodeNumber, NodeNumber),
+    /// The timer of a node's connections fires.
+    PulseConnections(NodeNumber),
+    /// A node's core has finished an event.
+    Ran(NodeNumber),
     /// The handshake for an offer fails, unless the offer has been answered.
     NoHandshake(NodeNumber, RequestNumber),
     /// The connection to another node has died.
@@ -52,7 +61,7 @@ pub enum SimEvent {
 }
 
 impl SimEvent {
-    /// Returns the affected node, or `None` for events of links and neighbours.
+    /// Returns the affected node, or `None` for events of links, cores and neighbours.
     #[must_use]
     pub fn node(&self) -> Option<NodeNumber> {
         match self {
@@ -60,6 +69,9 @@ impl SimEvent {
             | Self::Wake(node, ..)
             | Self::LookAhead(node, _)
             | Self::Said(node, ..)
+            | Self::Packet(node, ..)
+            | Self::AckDue(node, _)
+            | Self::PulseConnections(node)
             | Self::NoHandshake(node, ..)
             | Self::Parted(node, _)
             | Self::HaveLate(node, ..)
@@ -67,7 +79,11 @@ impl SimEvent {
             | Self::Acknowledged(node, _)
             | Self::RegistryAnswers(node, ..)
             | Self::Gone(node, _) => Some(*node),
-            Self::Have(..) | Self::ChunkLeft(_) | Self::Kill(_) | Self::Freeze(..) => None,
+            Self::Have(..)
+            | Self::Ran(_)
+            | Self::ChunkLeft(_)
+            | Self::Kill(_)
+            | Self::Freeze(..) => None,
         }
     }
 }

@@ -8,23 +8,26 @@
 //! - [`agenda`] is the clock, [`links`] the network and [`event`] the event types.
 //! - [`world`] holds the state. [`node`] handles messages, [`client`] reads, [`transfer`] moves
 //!   pieces and [`disturb`] injects faults. `view` is what a node can look up.
+//! - With `--cores`, [`packets`] carries the signs of life, and `cpu` makes nodes wait for a core.
 //! - [`report`] is the result, [`trace`] records every event, and [`sweep`] tabulates and plots
 //!   many runs.
 //!
 //! The same scenario gives the same result byte for byte. Nothing depends on the machine's clock,
 //! on addresses or on the order of a hash map.
 //!
-//! Packets, congestion control, CPU and disk are not simulated. Neither is foca: members share one
+//! Congestion control, handshakes and disks are not simulated. Neither is foca: members share one
 //! view and learn of a death after a gossip delay. Links are shared chunk by chunk, so a flow that
 //! is limited at one end leaves capacity at the other end to other flows, as with TCP and QUIC.
 //! Messages take the latency and do not queue behind data.
 
 pub mod agenda;
 pub mod client;
+mod cpu;
 pub mod disturb;
 pub mod event;
 pub mod links;
 pub mod node;
+pub mod packets;
 pub mod plan;
 pub mod report;
 pub mod scenario;

@@ -17,6 +17,7 @@ use serde::Serialize;
 use super::agenda::{Nanos, SECOND};
 use super::disturb::GOSSIP;
 use super::event::{LayerNumber, NodeNumber, SimEvent};
+use super::packets::Packet;
 use super::plan::{self, Character};
 use super::world::{PACKET_BYTES, SimRun, SimWorld};
 
@@ -47,13 +48,15 @@ impl SimWorld {
             }
             SimEvent::LookAhead(node, at) => self.look_ahead(node, at),
             SimEvent::Said(node, from, layer, message) => self.said(node, from, layer, message),
+            SimEvent::Packet(node, from, packet) => self.record_received(node, from, packet),
+            SimEvent::AckDue(node, peer) => self.ack_due(node, peer),
+            SimEvent::PulseConnections(node) => self.pulse_connections(node),
             SimEvent::NoHandshake(node, number) => self.with(node, |core, view| {
                 core.handle_unanswered(number, String::new(), view, now);
             }),
             SimEvent::Parted(node, peer) => {
                 if !self.nodes[peer as usize].shows_life() {
-                    let peer = self.nodes[peer as usize].id;
-                    self.with(node, |core, view| core.handle_disconnected(peer, view, now));
+                    self.disconnect(node, peer);
                 }
             }
             SimEvent::HaveLate(node, from, layer, pieces) => {
@@ -64,6 +67,7 @@ impl SimWorld {
             SimEvent::RegistryAnswers(node, layer, run) => self.registry_answers(node, layer, run),
             SimEvent::Gone(node, other) => self.gone(node, other),
             SimEvent::ChunkLeft(_)
+            | SimEvent::Ran(_)
             | SimEvent::Kill(_)
             | SimEvent::Freeze(..)
             | SimEvent::Have(..) => {}
@@ -121,6 +125,10 @@ impl SimWorld {
         layer: LayerNumber,
         message: NodeMessage,
     ) {
+        self.record_received(node, from, Packet::Message);
+        if let NodeMessage::RequestTurn(_) | NodeMessage::WithdrawTurnRequest = message {
+            self.track_turn(node, from, layer, &message);
+        }
         if matches!(message, NodeMessage::RequestTurn(_))
             && self.nodes[node as usize].plan.character == Character::Lazy
         {
@@ -148,10 +156,8 @@ impl SimWorld {
                     delay,
                     SimEvent::HaveLate(*peer, from, layer, pieces.clone()),
                 );
-            } else if self.nodes[*peer as usize].shows_life() {
-                self.have_one(*peer, from, layer, pieces);
-            } else if self.nodes[*peer as usize].frozen.is_some() {
-                self.after(0, SimEvent::HaveLate(*peer, from, layer, pieces.clone()));
+            } else {
+                self.happen(SimEvent::HaveLate(*peer, from, layer, pieces.clone()));
             }
         }
     }
@@ -163,6 +169,7 @@ impl SimWorld {
         layer: LayerNumber,
         pieces: &[PieceRange],
     ) {
+        self.record_received(node, from, Packet::Message);
         let now = self.instant();
         let from = self.nodes[from as usize].id;
         let task = self.layers[layer as usize].id;
@@ -184,11 +191,11 @@ impl SimWorld {
                 self.peer_traffic.news += count;
                 self.peer_traffic.control_bytes += count * (bytes_of(&pieces) + PACKET_BYTES);
                 let latency = self.scenario.latency.as_nanos() as Nanos;
-                let peers = peers.into_iter().map(plan::number);
-                self.after(
-                    latency,
-                    SimEvent::Have(node, layer, peers.collect(), pieces.into()),
-                );
+                let peers: Rc<[_]> = peers.into_iter().map(plan::number).collect();
+                for peer in peers.iter() {
+                    self.record_sent(node, *peer, Packet::Message);
+                }
+                self.after(latency, SimEvent::Have(node, layer, peers, pieces.into()));
             }
             NodeOutput::GossipProgress(task, _, quarters) => {
                 let layer = self.layer_of(&task);
@@ -302,6 +309,10 @@ impl SimWorld {
             }
             _ => {}
         }
+        if let NodeMessage::Turn(..) | NodeMessage::NoTurn(_) = message {
+            self.track_turn(node, to, layer, &message);
+        }
+        self.record_sent(node, to, Packet::Message);
         self.send(bytes, SimEvent::Said(to, node, layer, message));
     }
 

@@ -6,7 +6,7 @@ use rand::seq::SliceRandom as _;
 use rand::{RngExt as _, SeedableRng as _};
 use serde::{Deserialize, Serialize};
 
-use super::agenda::Nanos;
+use super::agenda::{Nanos, nanos};
 use super::event::NodeNumber;
 use super::scenario::Scenario;
 
@@ -32,6 +32,8 @@ pub struct PlannedNode {
     pub begins: Nanos,
     /// Its uplink rate in bits per second.
     pub out: u64,
+    /// Its downlink rate in bits per second.
+    pub down: u64,
     /// Its behaviour towards peers.
     pub character: Character,
     /// The index of its membership view.
@@ -66,12 +68,19 @@ impl SimPlan {
             .map(|number| PlannedNode {
                 begins: rng.random_range(0..=scenario.join.as_nanos() as Nanos),
                 out: scenario.rate,
+                down: scenario.rate,
                 character: Character::Honest,
                 view: number % scenario.views,
             })
             .collect();
         for node in slow {
             nodes[node as usize].out /= SLOW_PART;
+        }
+        if let (Some(rate), [others @ .., host]) = (scenario.slow_host, &mut nodes[..]) {
+            (host.begins, host.out, host.down) = (0, rate, rate);
+            for node in others {
+                node.begins += nanos(scenario.head_start);
+            }
         }
         for holder in &mut nodes[..scenario.holders as usize] {
             holder.begins = 0;

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use darter_tracker::TaskId;
 use serde::{Deserialize, Serialize};
 
-use super::agenda::{Nanos, SECOND};
+use super::agenda::{Nanos, SECOND, nanos};
 use super::links::takes;
 use super::scenario::Scenario;
 use super::world::SimWorld;
@@ -45,11 +45,20 @@ pub struct SimCounters {
     pub busy: u64,
     /// Fallbacks to the registry.
     pub fallbacks: u64,
+    /// Messages between nodes, with the announcements.
+    pub messages: u64,
+    /// Packets that are only a sign of life.
+    pub keepalives: u64,
+    /// All packets between nodes.
+    pub packets: u64,
+    /// Dead connections, counted at each end.
+    pub disconnections: u64,
     /// Events handled.
     pub events: u64,
 }
 
-/// The result of a run. Times are virtual seconds since the earliest possible client start.
+/// The result of a run. Times are virtual seconds since the earliest possible client start. They
+/// leave out a slow host and its head start.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct SimReport {
     /// The scenario of the run.
@@ -61,6 +70,10 @@ pub struct SimReport {
     /// The minimum time for the last client under any scheme, given the registry's uplink, the last
     /// starter's downlink and all uplinks together.
     pub bound_s: f64,
+    /// The last finishing time.
+    pub last_s: f64,
+    /// The time that the slow host's client has taken.
+    pub slow_host_s: Option<f64>,
     /// The last finishing time, divided by the bound.
     pub last: f64,
     /// The 99th percentile of finishing times, divided by the bound.
@@ -114,6 +127,18 @@ pub struct SimReport {
     pub declined_per_piece: f64,
     /// Announcements to neighbours per piece from a peer.
     pub news_per_piece: f64,
+    /// Messages that the average node has sent.
+    pub messages_per_node: f64,
+    /// With `--cores`: its keepalives.
+    pub keepalives_per_node: f64,
+    /// With `--cores`: all its packets, with the acknowledgements.
+    pub packets_per_node: f64,
+    /// With `--cores`: its CPU time.
+    pub cpu_per_node_s: f64,
+    /// With `--cores`: the longest time for which an event has waited for a core.
+    pub lag_max_s: f64,
+    /// Dead connections, counted at each end.
+    pub disconnections: u64,
     /// Events handled.
     pub events: u64,
 }
@@ -124,9 +149,15 @@ impl SimReport {
     pub fn of(world: &SimWorld) -> Self {
         let scenario = &world.scenario;
         let peer_traffic = &world.peer_traffic;
-        let mut done: Vec<Nanos> = world.nodes.iter().filter_map(|node| node.done).collect();
+        let slow_host = scenario.slow_host.and(world.nodes.last());
+        let others = &world.nodes[..world.nodes.len() - usize::from(slow_host.is_some())];
+        let start = slow_host.map_or(0, |_| nanos(scenario.head_start));
+        let mut done: Vec<Nanos> = others
+            .iter()
+            .filter_map(|node| Some(node.done? - start))
+            .collect();
         done.sort_unstable();
-        let finished = || world.nodes.iter().filter(|node| node.done.is_some());
+        let finished = || others.iter().filter(|node| node.done.is_some());
         let mut first_bytes: Vec<Nanos> = finished()
             .filter_map(|node| Some(node.first_piece? - node.plan.begins))
             .collect();
@@ -137,19 +168,23 @@ impl SimReport {
         stalls.sort_unstable();
         let mut behind_gaps: Vec<u64> = finished().map(|node| node.behind_gaps).collect();
         behind_gaps.sort_unstable();
-        let bound = bound(world);
+        let bound = bound(world, start);
         let image = scenario.bytes() as f64;
         let over_bound = |percent| percentile(&done, percent) as f64 / bound as f64;
         let per_piece = |count: u64| count as f64 / peer_traffic.peer_pieces.max(1) as f64;
+        let per_node = |count: u64| count as f64 / f64::from(scenario.nodes);
+        let threads = || world.nodes.iter().map(|node| &node.thread);
         let pullers = world.nodes.iter().skip(scenario.holders as usize);
         let alive = pullers
             .filter(|node| node.alive && node.done.is_none())
             .count();
         Self {
             scenario: scenario.clone(),
-            done: done.len() as u32,
+            done: world.nodes.iter().filter_map(|node| node.done).count() as u32,
             unfinished: alive as u32,
             bound_s: seconds(bound),
+            last_s: seconds(percentile(&done, 100)),
+            slow_host_s: slow_host.and_then(|host| host.done).map(seconds),
             last: over_bound(100),
             p99: over_bound(99),
             p50: over_bound(50),
@@ -189,6 +224,13 @@ impl SimReport {
             asked_per_piece: per_piece(peer_traffic.asked),
             declined_per_piece: per_piece(peer_traffic.declined),
             news_per_piece: per_piece(peer_traffic.news),
+            messages_per_node: per_node(peer_traffic.messages),
+            keepalives_per_node: per_node(peer_traffic.keepalives),
+            packets_per_node: per_node(peer_traffic.packets),
+            cpu_per_node_s: seconds(threads().map(|thread| thread.used).sum())
+                / f64::from(scenario.nodes),
+            lag_max_s: seconds(threads().map(|thread| thread.lag).max().unwrap_or(0)),
+            disconnections: peer_traffic.disconnections,
             events: peer_traffic.events,
         }
     }
@@ -196,7 +238,7 @@ impl SimReport {
 
 /// Returns the fluid bound. The holders or the registry must send one copy, the last starter must
 /// receive one, and all uplinks together must carry one per node.
-fn bound(world: &SimWorld) -> Nanos {
+fn bound(world: &SimWorld, start: Nanos) -> Nanos {
     let scenario = &world.scenario;
     let bytes = scenario.bytes();
     let last = world
@@ -223,7 +265,7 @@ fn bound(world: &SimWorld) -> Nanos {
     };
     let once =
         takes(bytes - held_bytes, scenario.registry_rate).max(takes(held_bytes, held.max(1)));
-    let taken_in = last + takes(bytes, scenario.rate);
+    let taken_in = last - start + takes(bytes, scenario.rate);
     once.max(taken_in).max(takes(
         bytes * u64::from(scenario.nodes - scenario.holders),
         ways_out,

@@ -57,7 +57,7 @@ pub struct Scenario {
     #[arg(long, value_parser = size)]
     #[serde(default)]
     pub connection_rate: Option<u64>,
-    /// Latency between two nodes
+    /// Delay of each direction between two nodes
     #[arg(long, default_value = "500us", value_parser = humantime::parse_duration)]
     pub latency: Duration,
     /// Time that the registry takes to respond to a request
@@ -72,6 +72,22 @@ pub struct Scenario {
     /// Share of nodes whose uplink has a quarter of the rate
     #[arg(long, default_value_t = 0.0)]
     pub slow: f64,
+    /// Rate of the last node's link, in each direction. It starts before the others, and its time
+    /// is reported apart
+    #[arg(long, value_parser = size)]
+    pub slow_host: Option<u64>,
+    /// Time by which the slow host starts before the others
+    #[arg(long, default_value = "1s", value_parser = humantime::parse_duration)]
+    pub head_start: Duration,
+    /// Cores that all nodes share. With them, packets cost CPU time and are the only signs of life
+    #[arg(long)]
+    pub cores: Option<u32>,
+    /// With --cores: CPU time of a packet, half at its sender and half at its receiver
+    #[arg(long, default_value = "150us", value_parser = humantime::parse_duration)]
+    pub packet_cpu: Duration,
+    /// Time after which the run ends, even if clients have not finished
+    #[arg(long, default_value = "1h", value_parser = humantime::parse_duration)]
+    pub timeout: Duration,
     /// Nodes that are killed when the first has half of the image
     #[arg(long, default_value_t = 0)]
     pub kill: u32,
@@ -165,6 +181,12 @@ impl Scenario {
             self.registry_rate >= 100_000,
             "--registry-rate: at least 100k",
         );
+        expect(
+            self.slow_host
+                .is_none_or(|rate| rate >= 100_000 && self.holders + 2 <= self.nodes),
+            "--slow-host: at least 100k, and another node pulls",
+        );
+        expect(self.cores != Some(0), "--cores: at least 1");
         for (name, share) in [
             ("--loss", self.loss),
             ("--registry-errors", self.registry_errors),

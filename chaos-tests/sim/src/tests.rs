@@ -1,10 +1,9 @@
 //! Small runs of the simulator.
 
+mod overload;
 mod zones;
 
 use std::time::Duration;
-
-use darter_testing::is_long_run;
 
 use super::trace::{Filter, record, replay};
 use super::*;
@@ -29,6 +28,10 @@ fn scenario(change: impl FnOnce(&mut Scenario)) -> Scenario {
 
 fn of(scenario: &Scenario) -> SimReport {
     play(scenario, &mut |_, _| ())
+}
+
+fn is_long_run() -> bool {
+    std::env::var_os("CI").is_some()
 }
 
 /// Returns all cases in CI, and otherwise the first.

@@ -49,8 +49,12 @@ impl NodeView for SimView<'_> {
         self.this.ranked(&self.world.ranks, layer).collect()
     }
 
-    /// A node that shows life sends a packet every nanosecond.
+    /// Without `--cores`, a node that shows life sends a packet every nanosecond.
     fn packets_received_from(&self, node: NodeId) -> u64 {
+        if self.world.scenario.cores.is_some() && node != self.this.id {
+            let connection = self.this.connections.get(&plan::number(node));
+            return connection.map_or(0, |connection| connection.packets_received);
+        }
         let other = &self.world.nodes[plan::number(node) as usize];
         other.still_since.unwrap_or(self.world.now)
     }

@@ -13,9 +13,11 @@ use darter_tracker::{Bitmap, Geometry, NodeId, PieceRange, Role, TaskId};
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 
-use super::agenda::{Agenda, MILLISECOND, Nanos};
+use super::agenda::{Agenda, MILLISECOND, Nanos, nanos};
+use super::cpu::{Scheduler, Thread};
 use super::event::{LayerNumber, NodeNumber, SimEvent};
 use super::links::{FlowId, Links};
+use super::packets::Connection;
 use super::plan::{self, SimPlan};
 use super::report::SimCounters;
 use super::scenario::Scenario;
@@ -25,9 +27,6 @@ const RESENT_AFTER: Nanos = 25 * MILLISECOND;
 
 /// The overhead of packet headers and seals for a message in its own packet.
 pub(crate) const PACKET_BYTES: u64 = 64;
-
-/// A pull that has not finished by this time is considered stuck.
-const LONGEST: Duration = Duration::from_secs(3600);
 
 /// A layer.
 #[derive(Clone, Copy)]
@@ -47,6 +46,8 @@ pub struct SimNode {
     pub id: NodeId,
     /// Its random choices.
     pub plan: plan::PlannedNode,
+    pub(crate) thread: Thread,
+    pub(crate) connections: BTreeMap<NodeNumber, Connection>,
     /// Its current uploads and their start times.
     pub(crate) serving: BTreeMap<TurnTicket, (FlowId, Nanos)>,
     /// Its pulls of the started layers.
@@ -139,6 +140,7 @@ pub struct SimWorld {
     /// The environment of each node.
     pub(crate) nodes: Vec<SimNode>,
     pub(crate) links: Links,
+    pub(crate) scheduler: Scheduler,
     pub(crate) registry: NodeNumber,
     pub(crate) registry_open: u32,
     pub(crate) ranks: Ranks,
@@ -191,7 +193,7 @@ impl SimWorld {
         let mut cores = Vec::with_capacity(names.len());
         let mut nodes = Vec::with_capacity(names.len());
         for (number, (id, planned)) in (0..).zip(names.iter().zip(&plan.nodes)) {
-            links.add(planned.out, scenario.rate);
+            links.add(planned.out, planned.down);
             let mut core = Core::new(*id, tuning, rng.random(), start);
             core.state_as_home().set_cluster_size(names.len());
             core.state_as_home().set_zones(zones.clone());
@@ -199,6 +201,9 @@ impl SimWorld {
             nodes.push(SimNode::new(*id, *planned));
             agenda.put(0, SimEvent::Wake(number, 0));
             agenda.put(planned.begins, SimEvent::Join(number));
+            if scenario.cores.is_some() {
+                agenda.put(planned.begins, SimEvent::PulseConnections(number));
+            }
         }
         let registry = links.add(scenario.registry_rate, scenario.registry_rate);
         Self {
@@ -212,6 +217,7 @@ impl SimWorld {
             cores,
             nodes,
             links,
+            scheduler: Scheduler::default(),
             registry,
             registry_open: 0,
             plan,
@@ -232,7 +238,7 @@ impl SimWorld {
             return None;
         }
         let (at, event) = self.agenda.take()?;
-        if at > LONGEST.as_nanos() as Nanos {
+        if at > nanos(self.scenario.timeout) {
             return None;
         }
         self.now = at;
@@ -284,22 +290,31 @@ impl SimWorld {
 
     /// Handles an event.
     pub fn happen(&mut self, event: SimEvent) {
-        if let Some(node) = event.node() {
-            let this = &mut self.nodes[node as usize];
-            if let Some(waiting) = &mut this.frozen {
-                waiting.push(event);
-                return;
-            }
-            if !this.alive {
-                return;
-            }
+        match (event.node(), self.scenario.cores) {
+            (Some(node), Some(cores)) => self.enqueue(node, event, cores),
+            (Some(node), None) => self.deliver(node, event),
+            (None, _) => self.happen_to_world(event),
         }
+    }
+
+    /// Passes an event to its node, unless that is frozen or dead.
+    pub(crate) fn deliver(&mut self, node: NodeNumber, event: SimEvent) {
+        let this = &mut self.nodes[node as usize];
+        if let Some(waiting) = &mut this.frozen {
+            waiting.push(event);
+        } else if this.alive {
+            self.happen_to_node(event);
+        }
+    }
+
+    fn happen_to_world(&mut self, event: SimEvent) {
         match event {
+            SimEvent::Ran(node) => self.run_thread(node),
             SimEvent::ChunkLeft(place) => self.chunk_left(place),
             SimEvent::Kill(node) => self.kill(node),
             SimEvent::Freeze(node, frozen) => self.freeze(node, frozen),
             SimEvent::Have(from, layer, peers, pieces) => self.have(from, layer, &peers, &pieces),
-            event => self.happen_to_node(event),
+            _ => {}
         }
     }
 }
@@ -346,6 +361,8 @@ impl SimNode {
         Self {
             id,
             plan,
+            thread: Thread::default(),
+            connections: BTreeMap::new(),
             serving: BTreeMap::new(),
             pulls: BTreeMap::new(),
             stored: BTreeMap::new(),

@@ -127,7 +127,16 @@ fn print(report: &SimReport) {
             "clients done",
             format!("{} (unfinished: {})", report.done, report.unfinished),
         ),
-        ("bound", format!("{:.3} s", report.bound_s)),
+        (
+            "bound, last",
+            format!("{:.3} s, {:.3} s", report.bound_s, report.last_s),
+        ),
+        (
+            "slow host",
+            report
+                .slow_host_s
+                .map_or("-".to_owned(), |time| format!("{time:.3} s")),
+        ),
         (
             "last, p99, p50 over the bound",
             format!("{:.3}, {:.3}, {:.3}", report.last, report.p99, report.p50),
@@ -185,6 +194,18 @@ fn print(report: &SimReport) {
                 report.asked_per_piece, report.declined_per_piece, report.news_per_piece
             ),
         ),
+        (
+            "messages, keepalives, packets",
+            format!(
+                "{:.0}, {:.0}, {:.0} per node",
+                report.messages_per_node, report.keepalives_per_node, report.packets_per_node
+            ),
+        ),
+        (
+            "CPU per node, longest lag",
+            format!("{:.3} s, {:.3} s", report.cpu_per_node_s, report.lag_max_s),
+        ),
+        ("dead connections", report.disconnections.to_string()),
         (
             "fallbacks, busy, calls",
             format!("{}, {}, {}", report.fallbacks, report.busy, report.calls),
