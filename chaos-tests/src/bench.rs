@@ -22,6 +22,7 @@
 //! | `single` | 1.05 times a direct pull; the first byte at most 20 ms later |
 //! | `disk` | 1.15 times a direct pull, or 1.25 without containerd's store |
 //! | `model` | 2.0 CPU s per GiB to receive, and 0.9 to send |
+//! | `scale` | 1.15 times the bound and 1.05 copies with 200 nodes; 0.3 CPU s per agent with 100 |
 //! | `race` | 1.3 times a direct pull, for one node |
 
 mod args;

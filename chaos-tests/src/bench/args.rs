@@ -46,6 +46,7 @@ pub(crate) struct RolloutSettings {
         long,
         value_name = "MBPS",
         default_value_t = 100,
+        default_value_if("mode", "scale", "20"),
         value_parser = value_parser!(u32).range(1..=RATE_MAX)
     )]
     pub(crate) rate: u32,
@@ -54,9 +55,19 @@ pub(crate) struct RolloutSettings {
         long,
         value_name = "MBPS",
         default_value_t = 100,
+        default_value_if("mode", "scale", "1"),
         value_parser = value_parser!(u32).range(1..=RATE_MAX)
     )]
     pub(crate) registry_rate: u32,
+    /// In `scale`: link rate of the last node, which starts a second early and is timed apart
+    #[arg(long, value_name = "MBPS", value_parser = value_parser!(u32).range(1..=RATE_MAX))]
+    pub(crate) slow_host: Option<u32>,
+    /// Number of zones; the agent on node N is in zone N modulo this
+    #[arg(long, value_parser = RangedU64ValueParser::<usize>::new().range(1..=NODES_MAX))]
+    pub(crate) zones: Option<usize>,
+    /// Time after which a client fails; by default more than direct pulls need, or 300 in `scale`
+    #[arg(long, value_name = "SECONDS", default_value_if("mode", "scale", "300"))]
+    pub(crate) timeout: Option<u64>,
     /// Link rate of the host of Dragonfly's and Kraken's central services; --rate by default
     #[arg(long, value_name = "MBPS", value_parser = value_parser!(u32).range(1..=RATE_MAX))]
     hub_rate: Option<u32>,
@@ -73,10 +84,12 @@ pub(crate) struct RolloutSettings {
         ("mode", "partial", "10x8M"),
         ("mode", "disk", "4x128M"),
         ("mode", "race", "4x48M"),
+        ("mode", "scale", "6M"),
     ]))]
     pub(crate) image: LayersBytes,
-    /// Runs per contestant; by default 5, or in `slow` enough for each node to be slow once
-    #[arg(long)]
+    /// Runs per contestant; by default 5, 1 in `scale`, or in `slow` enough for each node to be
+    /// slow once
+    #[arg(long, default_value_if("mode", "scale", "1"))]
     runs: Option<usize>,
     /// Other contestants, separated by commas, or none. Defaults to the mode's usual one
     ///
@@ -112,7 +125,7 @@ pub(crate) struct RolloutSettings {
     #[command(flatten)]
     pub(crate) disk: DiskSettings,
     /// Maximum repeats of a run during which the machine was busy
-    #[arg(long, default_value_t = 3)]
+    #[arg(long, default_value_t = 3, default_value_if("mode", "scale", "0"))]
     pub(crate) repeats: usize,
     /// Print only the JSON lines
     #[arg(long)]
@@ -178,6 +191,8 @@ pub(crate) enum RolloutMode {
     Disk,
     /// `cold` and `warm` with --unshaped, each for one puller and for all nodes; no rate applies
     Race,
+    /// `cold` for many nodes: 6 MiB at 20 Mb/s from a registry at 1 Mb/s, so bytes cost little CPU
+    Scale,
 }
 
 impl RolloutSettings {
@@ -202,6 +217,11 @@ impl RolloutSettings {
         if containerd && any(Contestant::is_torrent) {
             bail!("--client containerd cannot be used with aria2 or rqbit: they serve no images");
         }
+        ensure!(
+            self.slow_host.is_none()
+                || self.mode == RolloutMode::Scale && self.nodes > 1 && !self.unshaped,
+            "--slow-host is for scale, with limited links and at least two nodes"
+        );
         match self.mode {
             RolloutMode::Single if self.nodes != 1 => bail!("--nodes {} is not single", self.nodes),
             RolloutMode::Disk if !containerd => bail!("disk needs --client containerd"),
@@ -269,6 +289,11 @@ impl RolloutSettings {
     /// Returns the number of nodes, including one that pulls late, or that Spegel needs to start.
     pub(crate) fn hosts(&self) -> usize {
         self.nodes + usize::from(self.mode == RolloutMode::Disk || self.unshaped && self.nodes == 1)
+    }
+
+    /// Returns the node that `--slow-host` applies to.
+    pub(crate) fn slow_host_node(&self) -> Option<usize> {
+        self.slow_host.map(|_| self.nodes - 1)
     }
 
     pub(crate) fn hub_rate(&self) -> u32 {
@@ -535,6 +560,11 @@ mod tests {
             "each of 16 nodes is slow once"
         );
         assert_eq!(parse("partial").unwrap().image.len(), 10);
+        let scale = parse("scale").unwrap();
+        assert_eq!(
+            (scale.rate, scale.registry_rate, scale.runs(), scale.timeout),
+            (20, 1, 1, Some(300))
+        );
         for mode in RolloutMode::value_variants() {
             assert_eq!(parse(&name(mode)).unwrap().mode, *mode);
         }
@@ -635,6 +665,7 @@ mod tests {
             ("warm --nodes 1", "two"),
             ("fail --nodes 3", "fail"),
             ("slow --nodes 3", "slow"),
+            ("cold --slow-host 1", "--slow-host"),
             ("cold --wave 2", "--wave"),
             ("rolling --spread 5", "--spread"),
             ("partial --against kraken=/k", "--against"),

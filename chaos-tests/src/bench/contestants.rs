@@ -192,6 +192,11 @@ impl Team {
                         team.extractors.push(extractor);
                     }
                 }
+                if let Some(zones) = course.zones {
+                    for (node, agent) in team.cluster.agents.iter().enumerate() {
+                        agent.configure("node", &json!({"zone": format!("z{}", node % zones)}))?;
+                    }
+                }
                 try_join_all(team.cluster.agents.iter_mut().map(LabAgent::resume)).await?;
                 team.cluster.wait_for_members(hosts.len()).await?;
             }

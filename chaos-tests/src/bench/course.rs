@@ -17,6 +17,9 @@ use crate::lab::world::World;
 /// A slow uplink has the normal rate divided by this.
 const SLOW_DIVISOR: u32 = 4;
 
+/// The burst of the links in `scale`. The usual one would last two seconds at 1 Mb/s.
+const SCALE_BURST_KIB: u32 = 32;
+
 /// A registry with an image, and the hosts that pull it.
 #[derive(Debug)]
 pub(crate) struct RolloutCourse {
@@ -28,6 +31,8 @@ pub(crate) struct RolloutCourse {
     pub(crate) image: LabImage,
     /// The agents' access to containerd's blobs, if the nodes have slow disks.
     pub(crate) store: Option<RuntimeStore>,
+    /// The number of zones, if the agents have any.
+    pub(crate) zones: Option<usize>,
 }
 
 /// The registry's traffic according to its log, and the bytes that left each host's interface.
@@ -78,6 +83,7 @@ impl RolloutCourse {
             hub,
             image: image.clone(),
             store: (settings.mode == RolloutMode::Disk).then_some(settings.disk.store),
+            zones: settings.zones,
         })
     }
 
@@ -101,6 +107,17 @@ impl RolloutCourse {
 
     /// Limits all links, and gives the nodes in `slow` a slower uplink.
     pub(crate) async fn shape(&self, settings: &RolloutSettings, slow: &[usize]) -> Result<()> {
+        if settings.mode == RolloutMode::Scale {
+            let mut rates = vec![settings.rate; self.hosts.len()];
+            rates[settings.nodes - 1] = settings.slow_host.unwrap_or(settings.rate);
+            let others = [
+                (&self.registry.host, settings.registry_rate),
+                (&self.hub, settings.hub_rate()),
+            ];
+            let links = self.hosts.iter().zip(rates).chain(others);
+            let limits = links.map(|(host, rate)| host.limit_with_burst(rate, SCALE_BURST_KIB));
+            return try_join_all(limits).await.map(drop);
+        }
         self.registry.host.limit(settings.registry_rate).await?;
         self.hub.limit(settings.hub_rate()).await?;
         limit_all(&self.hosts, settings.rate).await?;

@@ -143,6 +143,7 @@ impl Measured {
             "blob_requests": logged.blob_requests(),
             "peer_bytes": self.peer_bytes,
             "cpu_s": rounded(self.nodes.cpu),
+            "cpu_s_per_node": rounded(self.nodes.cpu / traffic.nodes_bytes.len() as f64),
             "cpu_kernel_s": rounded(self.nodes.cpu_kernel),
             "cpu_s_per_gib": rounded(self.nodes.cpu * GIB / delivered_bytes.max(1) as f64),
             "cpu_s_per_gib_from_peers":
@@ -339,6 +340,7 @@ mod tests {
             ("holder_share", 1.4),
             ("hub_share", 3.0),
             ("cpu_s", 1.0),
+            ("cpu_s_per_node", 0.25),
             ("hub_cpu_s", 7.0),
             ("containerd_cpu_s", 9.0),
             ("cpu_kernel_s", 0.25),

@@ -29,6 +29,9 @@ use chaos_support::metrics::MetricsSnapshot;
 const LEAD: Duration = Duration::from_millis(500);
 const LEAD_PER_NODE: Duration = Duration::from_millis(25);
 
+/// The time by which the slow host starts before the others.
+const HEAD_START: Duration = Duration::from_secs(1);
+
 /// A run's deadline, as a multiple of the time that the registry alone would need for all nodes,
 /// plus slack.
 const DEADLINE_FACTOR: f64 = 2.0;
@@ -110,6 +113,7 @@ pub(crate) async fn play(
     let mut rng = StdRng::seed_from_u64(settings.seed.rotate_left(32) ^ run as u64);
     let mut pulls = Vec::new();
     let mut victims = Vec::new();
+    let mut slow_host_pull = None;
     let wave = if settings.mode == RolloutMode::Rolling {
         settings.wave.unwrap_or(WAVE)
     } else {
@@ -122,7 +126,9 @@ pub(crate) async fn play(
             victims = kill(&mut team.cluster, &mut rng).await?;
         }
         running.finish(all_but(&victims)).await?;
-        pulls.extend(running.finished(all_but(&victims)));
+        let is_slow_host = |node| Some(node) == settings.slow_host_node();
+        slow_host_pull = running.finished(is_slow_host).pop();
+        pulls.extend(running.finished(|node| !victims.contains(&node) && !is_slow_host(node)));
     }
     let own_share = tree.busy_since()?;
     let machine_share = tree.machine_busy_since()?;
@@ -152,6 +158,9 @@ pub(crate) async fn play(
         machine_share,
     };
     let mut line = measured.json();
+    if let Some(pull) = slow_host_pull {
+        line["slow_host_s"] = json!(rounded(pull.took.as_secs_f64()));
+    }
     if settings.unshaped {
         // Such a run is meant to fill the cores.
         line["busy"] = Value::Null;
@@ -183,9 +192,17 @@ fn start(
     );
     let deadline =
         DEADLINE_SLACK + Duration::from_secs_f64(direct * settings.nodes as f64 * DEADLINE_FACTOR);
+    let deadline = settings.timeout.map_or(deadline, Duration::from_secs);
     let partial = settings.mode == RolloutMode::Partial;
     let clients = nodes.map(|node| {
-        let own = at + Duration::from_millis(rng.random_range(0..=settings.spread));
+        let mut own = at + Duration::from_millis(rng.random_range(0..=settings.spread));
+        if let Some(slow_host) = settings.slow_host_node() {
+            own = if node == slow_host {
+                at
+            } else {
+                own + HEAD_START
+            };
+        }
         Ok((
             node,
             team.client(course, node, Some(own), partial)?
@@ -341,6 +358,12 @@ fn found(
         return found;
     }
     found["fallbacks"] = json!(gained.values().map(MetricsSnapshot::fallbacks).sum::<u64>());
+    if settings.zones.is_some() {
+        let crossed = |gain: &MetricsSnapshot| gain.total("darter_cross_zone_received_bytes_total");
+        let bytes: u64 = gained.values().map(crossed).sum();
+        found["cross_zone_bytes"] = json!(bytes);
+        found["cross_zone_share"] = json!(rounded(bytes as f64 / image_bytes as f64));
+    }
     let events = |gain: &MetricsSnapshot| gain.total("darter_node_events_total");
     found["loop_events"] = json!(gained.values().map(events).sum::<u64>());
     found["loop_s"] = json!(rounded(

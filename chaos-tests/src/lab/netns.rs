@@ -343,7 +343,7 @@ exec "$@""#;
     /// disturb.
     pub(crate) async fn limit_egress(&self, megabits: u32) -> Result<()> {
         self.run("tc")
-            .args(limited("eth0", megabits))
+            .args(limited("eth0", megabits, BURST_KIB))
             .output()
             .await
             .map(drop)
@@ -359,15 +359,24 @@ exec "$@""#;
 
     /// Limits this host's uplink and downlink to `megabits` per second each.
     pub(crate) async fn limit(&self, megabits: u32) -> Result<()> {
-        self.limit_egress(megabits).await?;
+        self.limit_with_burst(megabits, BURST_KIB).await
+    }
+
+    /// Does the same with another amount that passes at once after a pause.
+    pub(crate) async fn limit_with_burst(&self, megabits: u32, burst_kib: u32) -> Result<()> {
+        let egress = limited("eth0", megabits, burst_kib);
+        self.run("tc").args(egress).output().await?;
         Invocation::new("tc")
             .args(["-n", &self.router])
-            .args(limited(&self.port, megabits))
+            .args(limited(&self.port, megabits, burst_kib))
             .output()
             .await
             .map(drop)
     }
 }
+
+/// What a limited link sends at once after a pause.
+const BURST_KIB: u32 = 256;
 
 /// Returns the minimum seconds to send `bytes` over a link of `megabits` per second.
 pub(crate) fn seconds(bytes: u64, megabits: f64) -> f64 {
@@ -382,10 +391,11 @@ pub(crate) async fn limit_all(hosts: impl IntoIterator<Item = &Host>, megabits: 
 }
 
 /// Returns the `tc` arguments that limit a device's egress.
-fn limited(device: &str, megabits: u32) -> Vec<String> {
+fn limited(device: &str, megabits: u32, burst_kib: u32) -> Vec<String> {
     let rate = format!("{megabits}mbit");
+    let burst = format!("{burst_kib}kb");
     let args = [
-        "qdisc", "replace", "dev", device, "root", "tbf", "rate", &rate, "burst", "256kb",
+        "qdisc", "replace", "dev", device, "root", "tbf", "rate", &rate, "burst", &burst,
         "latency", "50ms",
     ];
     args.map(str::to_owned).to_vec()
