@@ -51,7 +51,7 @@
 //!   length of runs, and `speedup` measures whether an upstream is faster with more connections.
 //! - `latency` estimates how many pieces could be sent during one round trip, and `silence` adapts
 //!   the timeouts for signs of life.
-//! - `test_effort` says how many random seeds a randomised test tries.
+//! - `test_effort` says how much work the slow tests do.
 
 pub mod announce;
 pub mod batch;

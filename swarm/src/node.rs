@@ -1,5 +1,5 @@
-//! A node: its pulls, its uploads and its work as a home. Agents, the simulator and the tests in
-//! which nodes fail (`task::tests::loss`) all run this type.
+//! A node: its pulls, its uploads and its work as a home. Agents and the simulator both run this
+//! type.
 //!
 //! The caller transports messages and bytes, and supplies the time and a [`NodeView`]:
 //!

@@ -27,6 +27,9 @@ impl SimWorld {
         if node < self.scenario.holders {
             return self.hold(node);
         }
+        if !self.nodes[node as usize].has_client {
+            return;
+        }
         let now = self.instant();
         let manifest: Vec<(TaskId, u64)> = self
             .layers
@@ -49,6 +52,7 @@ impl SimWorld {
         this.unasked = layers.into();
         this.ahead.record_manifest((), order, &manifest, now);
         self.read_on(node);
+        self.finish_if_read(node);
     }
 
     /// Sets up a node that already holds the image or a prefix of each layer, and registers it with
@@ -221,13 +225,15 @@ impl SimWorld {
             return;
         }
         let LayerContent { id, geometry } = self.layers[layer as usize];
-        let have = Bitmap::new(geometry.pieces());
+        let stored = self.nodes[node as usize].stored.remove(&layer);
+        let have = stored.unwrap_or_else(|| Bitmap::new(geometry.pieces()));
         let now = self.instant();
         let start = PullStart::whole(id, geometry, have, self.rng.random());
         self.nodes[node as usize]
             .pulls
             .insert(layer, SimPull::default());
         self.with(node, |core, view| core.start_pull(start, view, now));
+        self.end_if_whole(node, layer);
     }
 
     /// Delivers the available pieces to the client.
@@ -258,10 +264,14 @@ impl SimWorld {
         } else if piece == 0 {
             self.read_ahead(node);
         }
+        self.finish_if_read(node);
+    }
+
+    fn finish_if_read(&mut self, node: NodeNumber) {
         let this = &mut self.nodes[node as usize];
         let all = this.unasked.is_empty() && this.pulls.values().all(|pull| pull.reading.is_none());
         if all && this.done.is_none() {
-            this.done = Some(now);
+            this.done = Some(self.now);
             self.left -= 1;
         }
     }

@@ -2,7 +2,7 @@
 
 use std::rc::Rc;
 
-use darter_swarm::node::{NodeMessage, RequestNumber};
+use darter_swarm::node::{NodeMessage, RequestNumber, SearchProgress};
 use darter_swarm::task::RunId;
 use darter_swarm::upload::TurnTicket;
 use darter_tracker::PieceRange;
@@ -52,12 +52,22 @@ pub enum SimEvent {
     Acknowledged(NodeNumber, TurnTicket),
     /// The registry starts to respond.
     RegistryAnswers(NodeNumber, LayerNumber, RunId),
+    /// The registry has still not started to respond.
+    RegistryPrepares(NodeNumber, LayerNumber, RunId),
+    /// A home's search for holders has a result.
+    Found(NodeNumber, LayerNumber, SearchProgress),
+    /// Gossip reports that a member is up.
+    Come(NodeNumber, NodeNumber),
     /// Gossip reports that a member is down.
     Gone(NodeNumber, NodeNumber),
     /// The node dies.
     Kill(NodeNumber),
     /// The node freezes or resumes.
     Freeze(NodeNumber, bool),
+    /// The first node leaves, and returns with its cache as the second, which has been a spare.
+    Restart(NodeNumber, NodeNumber),
+    /// The nodes below this number are cut off from the others, or all are joined again.
+    Split(Option<NodeNumber>),
 }
 
 impl SimEvent {
@@ -78,12 +88,17 @@ impl SimEvent {
             | Self::ChunkArrived(node, ..)
             | Self::Acknowledged(node, _)
             | Self::RegistryAnswers(node, ..)
+            | Self::RegistryPrepares(node, ..)
+            | Self::Found(node, ..)
+            | Self::Come(node, _)
             | Self::Gone(node, _) => Some(*node),
             Self::Have(..)
             | Self::Ran(_)
             | Self::ChunkLeft(_)
             | Self::Kill(_)
-            | Self::Freeze(..) => None,
+            | Self::Freeze(..)
+            | Self::Restart(..)
+            | Self::Split(_) => None,
         }
     }
 }

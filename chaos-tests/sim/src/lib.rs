@@ -7,7 +7,7 @@
 //! - [`scenario`] has the parameters, and [`plan`] the random choices from the seed.
 //! - [`agenda`] is the clock, [`links`] the network and [`event`] the event types.
 //! - [`world`] holds the state. [`node`] handles messages, [`client`] reads, [`transfer`] moves
-//!   pieces and [`disturb`] injects faults. `view` is what a node can look up.
+//!   pieces, and [`disturb`] and [`registry`] inject faults. `view` is what a node can look up.
 //! - With `--cores`, [`packets`] carries the signs of life, and `cpu` makes nodes wait for a core.
 //! - [`report`] is the result, [`trace`] records every event, and [`sweep`] tabulates and plots
 //!   many runs.
@@ -29,6 +29,7 @@ pub mod links;
 pub mod node;
 pub mod packets;
 pub mod plan;
+pub mod registry;
 pub mod report;
 pub mod scenario;
 pub mod sweep;

@@ -68,6 +68,10 @@ pub struct Flow {
     pub received: u64,
     /// The time at which its latest chunk arrives.
     arrives: Nanos,
+    /// Its own limit in bits per second.
+    rate: Option<u64>,
+    /// The offset at which it halts, and for how long.
+    halt: Option<(u64, Nanos)>,
     waiting: bool,
 }
 
@@ -90,11 +94,9 @@ pub struct Links {
     ins: Vec<Downlink>,
     flows: Vec<(u32, Option<Flow>)>,
     free: Vec<u32>,
-    chunk: u64,
+    pub(crate) chunk: u64,
     /// Limit on a flow's bytes in transit.
     window: u64,
-    /// Limit on the rate of each response from the registry, in bits per second.
-    pub connection_rate: Option<u64>,
 }
 
 /// A chunk that an uplink is sending.
@@ -126,7 +128,6 @@ impl Links {
             free: Vec::new(),
             chunk,
             window,
-            connection_rate: None,
         }
     }
 
@@ -153,6 +154,8 @@ impl Links {
             sent: 0,
             received: 0,
             arrives: 0,
+            rate: None,
+            halt: None,
             waiting: false,
         };
         let slot = self.free.pop().unwrap_or_else(|| {
@@ -175,6 +178,13 @@ impl Links {
             flow.allowed = flow.allowed.max(allowed);
         }
         self.line_up(id);
+    }
+
+    /// Gives a flow a rate of its own, and an offset at which it halts for some time.
+    pub fn hinder(&mut self, id: FlowId, rate: Option<u64>, halt: Option<(u64, Nanos)>) {
+        if let Some(flow) = self.flow_mut(id) {
+            (flow.rate, flow.halt) = (rate, halt);
+        }
     }
 
     /// Returns a flow unless it is closed.
@@ -264,14 +274,11 @@ impl Links {
         let way = &mut self.ins[to];
         way.free_at = way.free_at.max(now + latency) + takes(bytes, way.bits_per_second);
         let unlimited = way.free_at;
-        let connection_rate = self.connection_rate;
         let flow = self.flow_mut(id)?;
-        flow.arrives = match (flow.cargo, connection_rate) {
-            (FlowPayload::Run { .. }, Some(rate)) => {
-                unlimited.max(flow.arrives.max(now) + takes(bytes, rate))
-            }
-            _ => unlimited,
-        };
+        let halt = flow.halt.take_if(|(offset, _)| flow.sent > *offset);
+        let own_time = flow.rate.map_or(0, |rate| takes(bytes, rate));
+        flow.arrives =
+            unlimited.max(flow.arrives.max(now) + own_time) + halt.map_or(0, |(_, time)| time);
         Some(SentChunk {
             flow: id,
             bytes,

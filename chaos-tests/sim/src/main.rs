@@ -1,7 +1,7 @@
 //! The simulator's binary. See `sim --help`.
 //!
 //! `--set NAME=VALUE` varies a number in `swarm/src/tuning.rs`, and `--without RULE` turns off a
-//! rule that is listed there. `DARTER_WITHOUT=RULE` does the same for the loss tests.
+//! rule that is listed there. `DARTER_WITHOUT=RULE` does the same for the tests of `tests::rig`.
 //!
 //! To see what a rule gains, use `--rate 100M --registry-rate 100M` and seeds 1 to 8, or 40 seeds
 //! with lazy members:

@@ -9,17 +9,19 @@ use darter_swarm::node::{Node as Core, NodeView, PullEnding, SearchProgress};
 use darter_swarm::node::{NodeMessage, NodeOutput, SessionAnswer};
 use darter_swarm::retry::ClientAndNeighbourStatus;
 use darter_swarm::task::{Action, Downloader};
+use darter_swarm::times;
 use darter_swarm::wire::{Call, Holder, Reply};
-use darter_tracker::{ErrorKind, NodeId, PieceIndex, PieceRange, TaskId};
+use darter_tracker::{Bitmap, ErrorKind, NodeId, PieceIndex, PieceRange, TaskId};
 use rand::RngExt as _;
 use serde::Serialize;
 
-use super::agenda::{Nanos, SECOND};
+use super::agenda::{Nanos, SECOND, nanos};
 use super::disturb::GOSSIP;
 use super::event::{LayerNumber, NodeNumber, SimEvent};
 use super::packets::Packet;
 use super::plan::{self, Character};
-use super::world::{PACKET_BYTES, SimRun, SimWorld};
+use super::registry::EXPIRY_WARNING;
+use super::world::{PACKET_BYTES, SimNode, SimRun, SimWorld};
 
 /// The timeout for an unanswered handshake.
 const HANDSHAKE_FAILS: Nanos = 3 * SECOND;
@@ -55,7 +57,7 @@ impl SimWorld {
                 core.handle_unanswered(number, String::new(), view, now);
             }),
             SimEvent::Parted(node, peer) => {
-                if !self.nodes[peer as usize].shows_life() {
+                if !self.hears(node, peer) {
                     self.disconnect(node, peer);
                 }
             }
@@ -65,11 +67,23 @@ impl SimWorld {
             SimEvent::ChunkArrived(node, flow, bytes) => self.chunk_arrived(node, flow, bytes),
             SimEvent::Acknowledged(node, ticket) => self.acknowledged(node, ticket),
             SimEvent::RegistryAnswers(node, layer, run) => self.registry_answers(node, layer, run),
+            SimEvent::RegistryPrepares(node, layer, run) => {
+                self.registry_prepares(node, layer, run)
+            }
+            SimEvent::Found(node, layer, progress) => {
+                let task = self.layers[layer as usize].id;
+                self.with(node, |core, view| {
+                    core.handle_search_progress(task, progress, view, now)
+                });
+            }
+            SimEvent::Come(node, other) => self.come(node, other),
             SimEvent::Gone(node, other) => self.gone(node, other),
             SimEvent::ChunkLeft(_)
             | SimEvent::Ran(_)
             | SimEvent::Kill(_)
             | SimEvent::Freeze(..)
+            | SimEvent::Restart(..)
+            | SimEvent::Split(_)
             | SimEvent::Have(..) => {}
         }
     }
@@ -150,6 +164,9 @@ impl SimWorld {
         pieces: &Rc<[PieceRange]>,
     ) {
         for peer in peers {
+            if self.loses_news && self.rng.random() {
+                continue;
+            }
             if self.scenario.loss > 0.0 && self.rng.random_bool(self.scenario.loss) {
                 let delay = self.delay();
                 self.after(
@@ -211,6 +228,7 @@ impl SimWorld {
                             batches: VecDeque::new(),
                             flow: None,
                             asked: false,
+                            counted: 0,
                             next: pieces.first.0,
                         };
                         self.pull(node, layer).runs.insert(run, fetched);
@@ -236,34 +254,60 @@ impl SimWorld {
         }
     }
 
-    /// Tells a home of the live holders of a task. A search takes no time here.
+    /// Asks the members that a home knows for a task.
     fn search(&mut self, home: NodeNumber, task: TaskId, caller: NodeId) {
         let layer = self.layer_of(&task);
         let geometry = self.layers[layer as usize].geometry;
-        let live = self.nodes.iter().zip(&self.cores);
-        let holders = live.filter(|(node, _)| node.shows_life() && node.id != caller);
-        let holders = holders.filter_map(|(node, core)| {
-            let pulled = core
-                .pull_of(&task)
-                .map(|pull| pull.downloader.stored_pieces());
-            let have = pulled.or(node.stored.get(&layer))?;
-            (!have.is_empty()).then(|| {
-                SearchProgress::Holder(Holder {
-                    member: node.id,
+        let round_trip = 2 * nanos(self.scenario.latency);
+        let (mut findings, mut over) = (Vec::new(), round_trip);
+        for other in 0..self.scenario.nodes {
+            let SimNode {
+                id: member,
+                claims_everything,
+                ..
+            } = self.nodes[other as usize];
+            if member == caller || self.nodes[home as usize].gone.contains(&other) {
+                continue;
+            }
+            let claimed = claims_everything.then(|| Bitmap::full(geometry.pieces()));
+            let have = claimed.or_else(|| self.held(other, layer).cloned());
+            if !self.hears(home, other) {
+                over = nanos(times::GONE);
+            } else if let Some(have) = have.filter(|have| !have.is_empty()) {
+                let holder = SearchProgress::Holder(Holder {
+                    member,
                     geometry,
-                    have: have.clone(),
-                })
-            })
-        });
-        let (findings, now): (Vec<_>, _) = (holders.collect(), self.instant());
-        for finding in findings.into_iter().chain([SearchProgress::Over]) {
-            self.call(home, |core, view| {
-                core.handle_search_progress(task, finding, view, now)
-            });
+                    have,
+                });
+                findings.push((round_trip, holder));
+            }
+        }
+        let now = self.instant();
+        for (delay, finding) in findings.into_iter().chain([(over, SearchProgress::Over)]) {
+            if self.searches_take_time {
+                self.after(delay, SimEvent::Found(home, layer, finding));
+            } else {
+                self.call(home, |core, view| {
+                    core.handle_search_progress(task, finding, view, now)
+                });
+            }
         }
     }
 
-    fn say(&mut self, node: NodeNumber, to: NodeNumber, layer: LayerNumber, message: NodeMessage) {
+    fn say(
+        &mut self,
+        node: NodeNumber,
+        to: NodeNumber,
+        layer: LayerNumber,
+        mut message: NodeMessage,
+    ) {
+        let expiry = self.registry_faults.credentials_expire;
+        if expiry.is_some_and(|at| self.now + EXPIRY_WARNING >= at)
+            && let NodeMessage::Call(_, call) = &mut message
+            && let Call::PullPiece(request) = &mut **call
+        {
+            request.options.is_final_request = request.can_fetch;
+        }
         // The homes whose load this message counts towards.
         let both = [node, to];
         let now = self.now;
@@ -356,7 +400,7 @@ impl SimWorld {
     }
 
     /// Moves a layer to the cache once all its pieces have arrived.
-    fn end_if_whole(&mut self, node: NodeNumber, layer: LayerNumber) {
+    pub(crate) fn end_if_whole(&mut self, node: NodeNumber, layer: LayerNumber) {
         let task = self.layers[layer as usize].id;
         let now = self.instant();
         let pull = self.cores[node as usize].pull_of(&task);

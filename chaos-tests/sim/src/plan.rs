@@ -23,6 +23,8 @@ pub enum Character {
     Lying,
     /// It serves nothing.
     Lazy,
+    /// It gives turns, but sends no pieces.
+    Withholding,
 }
 
 /// The plan for one node.

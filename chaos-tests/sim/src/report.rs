@@ -1,6 +1,6 @@
 //! The results of a run.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use darter_tracker::TaskId;
 use serde::{Deserialize, Serialize};
@@ -15,6 +15,8 @@ use super::world::SimWorld;
 pub struct SimCounters {
     /// Blob bytes sent by the registry.
     pub registry_bytes: u64,
+    /// How often each piece of each layer was read from the registry.
+    pub registry_reads: BTreeMap<(u16, u32), u32>,
     /// Blob bytes sent by each initial holder.
     pub held_bytes: Vec<u64>,
     /// Blob bytes that have entered each zone, from the registry or from other zones.
@@ -176,7 +178,7 @@ impl SimReport {
         let threads = || world.nodes.iter().map(|node| &node.thread);
         let pullers = world.nodes.iter().skip(scenario.holders as usize);
         let alive = pullers
-            .filter(|node| node.alive && node.done.is_none())
+            .filter(|node| node.alive && node.has_client && node.done.is_none())
             .count();
         Self {
             scenario: scenario.clone(),

@@ -1,6 +1,13 @@
 //! Small runs of the simulator.
 
+mod cold;
+mod homes;
+mod loss;
 mod overload;
+mod registries;
+mod rig;
+mod slow;
+mod warm;
 mod zones;
 
 use std::time::Duration;

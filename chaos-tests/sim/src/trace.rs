@@ -108,6 +108,6 @@ pub fn replay(
     }
 }
 
-fn line(at: Nanos, event: &SimEvent) -> String {
+pub(crate) fn line(at: Nanos, event: &SimEvent) -> String {
     format!("{}.{:09} {event:?}", at / SECOND, at % SECOND)
 }

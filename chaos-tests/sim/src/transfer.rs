@@ -3,22 +3,20 @@
 use darter_swarm::batch;
 use darter_swarm::retry::ErrorClass;
 use darter_swarm::task::RunId;
+use darter_swarm::times;
 use darter_swarm::upload::TurnTicket;
 use darter_tracker::{PieceIndex, PieceRange};
-use rand::RngExt as _;
 use std::time::Duration;
 
-use super::agenda::Nanos;
+use super::agenda::{Nanos, nanos};
 use super::event::{LayerNumber, NodeNumber, SimEvent};
 use super::links::{FlowId, FlowPayload};
+use super::plan::Character;
 use super::world::SimWorld;
 
 /// Bytes that a registry connection buffers ahead of its reader. Linux begins with this receive
 /// buffer (`tcp_rmem`), and enlarges it only for a reader that is fast.
 const SOCKET_BYTES: u64 = 128 * 1024;
-
-/// The backoff that a busy registry requests.
-const RETRY_AFTER: Duration = Duration::from_secs(1);
 
 /// The size of a registry request and its response head, counted as control bytes.
 const REQUEST_BYTES: u64 = 800;
@@ -50,9 +48,9 @@ impl SimWorld {
                 ticket,
             },
         );
-        self.nodes[node as usize]
-            .serving
-            .insert(ticket, (flow, self.now));
+        let this = &mut self.nodes[node as usize];
+        this.serving.insert(ticket, (flow, self.now));
+        self.links.hinder(flow, this.upload_rate, None);
         self.begin(node);
     }
 
@@ -125,7 +123,9 @@ impl SimWorld {
                     self.links.close(id);
                     let latency = self.scenario.latency.as_nanos() as Nanos;
                     self.after(latency, SimEvent::Acknowledged(flow.from, ticket));
-                    self.pieces_came(node, flow.from, layer, pieces);
+                    if self.nodes[flow.from as usize].plan.character != Character::Withholding {
+                        self.pieces_came(node, flow.from, layer, pieces);
+                    }
                 }
             }
             FlowPayload::Run { layer, run } => self.run_comes(node, layer, run, flow.received),
@@ -142,11 +142,13 @@ impl SimWorld {
         run: RunId,
         count: u32,
     ) {
+        let stores_single_pieces = self.stores_single_pieces;
         let Some(open) = self.pull(node, layer).runs.get_mut(&run) else {
             return;
         };
         open.credit += count;
-        open.batches.push_back(count);
+        let step = if stores_single_pieces { 1 } else { count };
+        open.batches.extend((0..count / step).map(|_| step));
         if !std::mem::replace(&mut open.asked, true) {
             self.peer_traffic.registry_requests += 1;
             self.peer_traffic.control_bytes += REQUEST_BYTES;
@@ -159,10 +161,12 @@ impl SimWorld {
 
     fn allow(&mut self, node: NodeNumber, layer: LayerNumber, run: RunId) {
         let geometry = self.layers[layer as usize].geometry;
-        let Some(open) = self.pull(node, layer).runs.get(&run) else {
+        let Some(open) = self.pull(node, layer).runs.get_mut(&run) else {
             return;
         };
         let Some(flow) = open.flow else { return };
+        let counted = std::mem::replace(&mut open.counted, open.credit);
+        let read = (open.pieces.first.0..open.pieces.end()).take(open.credit as usize);
         let bytes = |pieces: u32| {
             let first = open.pieces.first;
             let end = (first.0 + pieces.min(open.pieces.count)).min(geometry.pieces());
@@ -175,36 +179,67 @@ impl SimWorld {
         };
         let whole = bytes(open.pieces.count);
         let credited = bytes(open.credit);
+        for piece in read.skip(counted as usize) {
+            *self
+                .peer_traffic
+                .registry_reads
+                .entry((layer, piece))
+                .or_default() += 1;
+        }
         self.links.allow(flow, whole.min(credited + SOCKET_BYTES));
         self.begin(self.registry);
     }
 
     pub(crate) fn registry_answers(&mut self, node: NodeNumber, layer: LayerNumber, run: RunId) {
-        if !self.pull(node, layer).runs.contains_key(&run) {
+        let geometry = self.layers[layer as usize].geometry;
+        let Some(pieces) = self
+            .pull(node, layer)
+            .runs
+            .get(&run)
+            .map(|open| open.pieces)
+        else {
             return;
-        }
-        if self
-            .scenario
-            .registry_requests_max
-            .is_some_and(|max| self.registry_open >= max)
-        {
+        };
+        if let Some(why) = self.refusal(node, pieces.count < geometry.pieces()) {
             self.peer_traffic.registry_refusals += 1;
-            return self.run_fails(node, layer, run, ErrorClass::Limited(RETRY_AFTER));
+            return self.run_fails(node, layer, run, why);
         }
-        if self.scenario.registry_errors > 0.0
-            && self.rng.random_bool(self.scenario.registry_errors)
-        {
-            self.peer_traffic.registry_refusals += 1;
-            return self.run_fails(node, layer, run, ErrorClass::Down);
+        let faults = &mut self.registry_faults;
+        if self.now < faults.prepared_at {
+            faults.requests_while_preparing += 1;
+            self.agenda.put(
+                faults.prepared_at,
+                SimEvent::RegistryAnswers(node, layer, run),
+            );
+            return self.after(
+                nanos(times::SILENCE),
+                SimEvent::RegistryPrepares(node, layer, run),
+            );
         }
         self.registry_open += 1;
         let flow = self
             .links
             .open(self.registry, node, 0, FlowPayload::Run { layer, run });
+        let rate = faults.next_rates.pop().or(self.scenario.connection_rate);
+        let halt = faults.halt.filter(|(piece, _)| pieces.contains(*piece));
+        let offset = |piece| geometry.offset(piece) - geometry.offset(pieces.first);
+        self.links
+            .hinder(flow, rate, halt.map(|(piece, time)| (offset(piece), time)));
         if let Some(open) = self.pull(node, layer).runs.get_mut(&run) {
             open.flow = Some(flow);
         }
         self.allow(node, layer, run);
+    }
+
+    pub(crate) fn registry_prepares(&mut self, node: NodeNumber, layer: LayerNumber, run: RunId) {
+        if self.now < self.registry_faults.prepared_at {
+            let now = self.instant();
+            self.tell(node, layer, |task| task.handle_upstream_preparing(run, now));
+            self.after(
+                nanos(times::PULSE),
+                SimEvent::RegistryPrepares(node, layer, run),
+            );
+        }
     }
 
     /// Handles new bytes of a run and delivers each completed batch.

@@ -55,8 +55,12 @@ impl NodeView for SimView<'_> {
             let connection = self.this.connections.get(&plan::number(node));
             return connection.map_or(0, |connection| connection.packets_received);
         }
-        let other = &self.world.nodes[plan::number(node) as usize];
-        other.still_since.unwrap_or(self.world.now)
+        let (world, other) = (self.world, plan::number(node));
+        let split = world
+            .split
+            .filter(|_| world.is_apart(plan::number(self.this.id), other));
+        let heard_at = split.map_or(world.now, |(_, since)| since);
+        heard_at.min(world.nodes[other as usize].still_since.unwrap_or(heard_at))
     }
 
     fn stored(&self, task: &TaskId) -> Option<StoredBlob> {

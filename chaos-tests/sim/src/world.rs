@@ -15,10 +15,12 @@ use rand::{RngExt as _, SeedableRng as _};
 
 use super::agenda::{Agenda, MILLISECOND, Nanos, nanos};
 use super::cpu::{Scheduler, Thread};
+use super::disturb::DETECTED;
 use super::event::{LayerNumber, NodeNumber, SimEvent};
 use super::links::{FlowId, Links};
 use super::packets::Connection;
 use super::plan::{self, SimPlan};
+use super::registry::RegistryFaults;
 use super::report::SimCounters;
 use super::scenario::Scenario;
 
@@ -27,6 +29,9 @@ const RESENT_AFTER: Nanos = 25 * MILLISECOND;
 
 /// The overhead of packet headers and seals for a message in its own packet.
 pub(crate) const PACKET_BYTES: u64 = 64;
+
+/// The nodes that may fail or be spares without being in the plan.
+const UNPLANNED_FAULTS_MAX: usize = 20;
 
 /// A layer.
 #[derive(Clone, Copy)]
@@ -64,6 +69,12 @@ pub struct SimNode {
     pub(crate) gone: BTreeSet<NodeNumber>,
     /// The next wake-up. Wake events with other times are ignored.
     pub(crate) wake: Nanos,
+    /// Limit on each of its uploads, in bits per second.
+    pub upload_rate: Option<u64>,
+    /// Whether it tells a search that it has every layer.
+    pub claims_everything: bool,
+    /// Whether it has a client.
+    pub(crate) has_client: bool,
     /// Whether it is alive.
     pub alive: bool,
     /// The events queued while it is frozen.
@@ -123,6 +134,8 @@ pub(crate) struct SimRun {
     pub(crate) batches: VecDeque<u32>,
     pub(crate) flow: Option<FlowId>,
     pub(crate) asked: bool,
+    /// The pieces that have been counted as read.
+    pub(crate) counted: u32,
     /// The next piece.
     pub(crate) next: u32,
 }
@@ -143,6 +156,16 @@ pub struct SimWorld {
     pub(crate) scheduler: Scheduler,
     pub(crate) registry: NodeNumber,
     pub(crate) registry_open: u32,
+    /// The registry's faults.
+    pub registry_faults: RegistryFaults,
+    /// Whether half of the announcements of pieces are lost for good.
+    pub loses_news: bool,
+    /// Whether nodes store each piece from the registry as it arrives, instead of whole batches.
+    pub stores_single_pieces: bool,
+    /// Whether a search for holders takes a round trip, and waits for silent members.
+    pub searches_take_time: bool,
+    /// The first node beyond a split of the network, and since when.
+    pub(crate) split: Option<(NodeNumber, Nanos)>,
     pub(crate) ranks: Ranks,
     /// Gossip per layer: the time at which all have it, the sender, and the quarters held.
     pub(crate) gossip: Vec<Vec<(Nanos, NodeNumber, u8)>>,
@@ -186,7 +209,6 @@ impl SimWorld {
         let wire = u128::from(scenario.rate) * scenario.latency.as_nanos()
             / (8 * u128::from(super::agenda::SECOND));
         let mut links = Links::new(u64::from(geometry.piece_size().bytes()), wire as u64);
-        links.connection_rate = scenario.connection_rate;
         let mut agenda = Agenda::default();
         // Only offsets from this instant matter, and those are virtual.
         let start = Instant::now();
@@ -220,6 +242,11 @@ impl SimWorld {
             scheduler: Scheduler::default(),
             registry,
             registry_open: 0,
+            registry_faults: RegistryFaults::default(),
+            loses_news: false,
+            stores_single_pieces: false,
+            searches_take_time: false,
+            split: None,
             plan,
             disturbed: false,
             rng,
@@ -297,8 +324,18 @@ impl SimWorld {
         }
     }
 
-    /// Passes an event to its node, unless that is frozen or dead.
+    /// Passes an event to its node, unless that is frozen, dead or cut off from the sender.
     pub(crate) fn deliver(&mut self, node: NodeNumber, event: SimEvent) {
+        let sender = match event {
+            SimEvent::Said(_, from, ..)
+            | SimEvent::HaveLate(_, from, ..)
+            | SimEvent::Packet(_, from, _) => Some(from),
+            SimEvent::ChunkArrived(_, flow, _) => self.links.flow(flow).map(|flow| flow.from),
+            _ => None,
+        };
+        if sender.is_some_and(|from| from != self.registry && self.is_apart(node, from)) {
+            return;
+        }
         let this = &mut self.nodes[node as usize];
         if let Some(waiting) = &mut this.frozen {
             waiting.push(event);
@@ -311,7 +348,9 @@ impl SimWorld {
         match event {
             SimEvent::Ran(node) => self.run_thread(node),
             SimEvent::ChunkLeft(place) => self.chunk_left(place),
-            SimEvent::Kill(node) => self.kill(node),
+            SimEvent::Kill(node) => self.kill(node, DETECTED),
+            SimEvent::Restart(node, spare) => self.restart(node, spare),
+            SimEvent::Split(first) => self.split(first),
             SimEvent::Freeze(node, frozen) => self.freeze(node, frozen),
             SimEvent::Have(from, layer, peers, pieces) => self.have(from, layer, &peers, &pieces),
             _ => {}
@@ -326,7 +365,8 @@ fn ranks(scenario: &Scenario, plan: &SimPlan, layers: &[LayerContent], names: &[
     // fail.
     let kept = HOME_CANDIDATE_COUNT.max(Tuning::DEFAULT.notified_home_candidates + 1)
         + plan.killed.len()
-        + plan.frozen.len();
+        + plan.frozen.len()
+        + UNPLANNED_FAULTS_MAX;
     let mut hidden: BTreeSet<NodeId> = BTreeSet::new();
     (0..scenario.views)
         .map(|_| {
@@ -371,6 +411,9 @@ impl SimNode {
             looks_ahead: None,
             gone: BTreeSet::new(),
             wake: 0,
+            upload_rate: None,
+            claims_everything: false,
+            has_client: true,
             alive: true,
             frozen: None,
             still_since: None,

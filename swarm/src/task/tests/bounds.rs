@@ -3,7 +3,6 @@
 // A simulation needs a starting instant. Its own clock takes over from there.
 #![allow(clippy::disallowed_methods)]
 
-use super::net::Net;
 use super::*;
 use crate::upload::{QUEUED_PEERS_PER_TASK_MAX, TURNS_AHEAD, TurnTicket, UploadStep, Uploads};
 use darter_tracker::{Digest, PieceSize, PieceSource};
@@ -134,42 +133,6 @@ fn an_awaited_piece_comes_first() {
         }
         task.handle_session_opened(node(1), holding(10..100), later);
         assert_eq!(taken(&mut task, node(1), later)[0], 10, "seed {seed}");
-    }
-}
-
-/// The limits are checked at every step of whole pulls.
-#[test]
-fn requests_per_peer_are_bounded() {
-    for (count, seed) in [(2, 1), (5, 2), (16, 3), (40, 4)] {
-        let mut net = Net::new(count, 200, seed);
-        // Keep latency low, since high latency adds slots.
-        net.wire = Duration::from_micros(100);
-        let mut peer_most = 0;
-        let mut all_most = 0;
-        let mut uploads_most = 0;
-        while net.nodes.iter().any(|node| node.done_at.is_none()) {
-            net.step();
-            for core in &net.cores {
-                let neighbours = core.downloaders().flat_map(|task| task.neighbours.values());
-                let in_flight =
-                    neighbours.map(|neighbour| neighbour.requested_batch_starts().count());
-                let in_flight: Vec<usize> = in_flight.collect();
-                peer_most = in_flight.iter().copied().max().unwrap_or(0).max(peer_most);
-                all_most = in_flight.iter().sum::<usize>().max(all_most);
-                uploads_most = core.uploads().active().max(uploads_most);
-            }
-        }
-        assert!(
-            peer_most <= BATCHES_PER_PEER_MAX
-                && all_most <= Tuning::DEFAULT.downloads
-                && uploads_most <= Tuning::DEFAULT.uploads,
-            "{count} nodes"
-        );
-        assert!(
-            count < 16
-                || (all_most, uploads_most) == (Tuning::DEFAULT.downloads, Tuning::DEFAULT.uploads),
-            "{count} nodes use what they may"
-        );
     }
 }
 

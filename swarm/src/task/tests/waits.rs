@@ -1,5 +1,7 @@
 //! Who is held responsible while a reader waits for a piece that a holder offers.
 
+#![allow(clippy::disallowed_methods, reason = "tests need a starting instant")]
+
 use darter_tracker::{Digest, PieceSize, RegisterRequest};
 
 use super::*;
@@ -27,7 +29,7 @@ fn waiting(now: Instant) -> Downloader {
 fn a_holder_is_not_blamed_for_the_receivers_disk() {
     for is_storing in [true, false] {
         let [_, _, holder] = members();
-        let start = Net::new(1, 1, 1).now;
+        let start = Instant::now();
         let mut task = waiting(start);
         task.handle_turn(holder, None, true, start).unwrap();
         for now in (1..80).map(|it| start + times::PULSE * it) {
@@ -48,7 +50,7 @@ fn a_holder_is_not_blamed_for_the_receivers_disk() {
 #[test]
 fn a_live_holder_that_gives_no_turn_does_not_cost_a_wait_for_each_piece() {
     let [me, at, holder] = members();
-    let start = Net::new(1, 1, 1).now;
+    let start = Instant::now();
     let mut task = waiting(start);
     let mut home = Home::new(at, 1);
     let request = RegisterRequest::new(task.id, Some(task.geometry), None);
