@@ -259,7 +259,8 @@ impl SimWorld {
         let layer = self.layer_of(&task);
         let geometry = self.layers[layer as usize].geometry;
         let round_trip = 2 * nanos(self.scenario.latency);
-        let (mut findings, mut over) = (Vec::new(), round_trip);
+        let mut findings = Vec::new();
+        let mut over = round_trip;
         for other in 0..self.scenario.nodes {
             let SimNode {
                 id: member,

@@ -153,7 +153,8 @@ impl SimWorld {
     pub(crate) fn disconnect(&mut self, node: NodeNumber, peer: NodeNumber) {
         self.nodes[node as usize].connections.remove(&peer);
         self.peer_traffic.disconnections += 1;
-        let (peer, now) = (self.nodes[peer as usize].id, self.instant());
+        let peer = self.nodes[peer as usize].id;
+        let now = self.instant();
         self.with(node, |core, view| core.handle_disconnected(peer, view, now));
     }
 

@@ -44,7 +44,8 @@ pub struct RegistryFaults {
 impl SimWorld {
     /// Returns the reason for which the registry refuses a request, if it does.
     pub(crate) fn refusal(&mut self, node: NodeNumber, is_range: bool) -> Option<ErrorClass> {
-        let (faults, now) = (&mut self.registry_faults, self.now);
+        let faults = &mut self.registry_faults;
+        let now = self.now;
         if faults.ignores_ranges && is_range {
             return Some(ErrorClass::IgnoresRanges);
         }

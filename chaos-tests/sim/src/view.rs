@@ -55,7 +55,8 @@ impl NodeView for SimView<'_> {
             let connection = self.this.connections.get(&plan::number(node));
             return connection.map_or(0, |connection| connection.packets_received);
         }
-        let (world, other) = (self.world, plan::number(node));
+        let world = self.world;
+        let other = plan::number(node);
         let split = world
             .split
             .filter(|_| world.is_apart(plan::number(self.this.id), other));

@@ -51,7 +51,9 @@ fn requests_per_peer_are_bounded() {
         // A high latency adds slots.
         rig.scenario.latency = Duration::from_micros(100);
         let mut requested = vec![BTreeSet::new(); count as usize];
-        let (mut peer_most, mut all_most, mut uploads_most) = (0, 0, 0);
+        let mut peer_most = 0;
+        let mut all_most = 0;
+        let mut uploads_most = 0;
         while rig.left > 0 {
             rig.step(|world, event| {
                 let active = world.cores.iter().map(|core| core.uploads().active());
@@ -59,8 +61,10 @@ fn requests_per_peer_are_bounded() {
                 let SimEvent::Said(peer, node, _, NodeMessage::TakeTurn(_, pieces)) = event else {
                     return;
                 };
-                let (peer, task) = (world.nodes[*peer as usize].id, world.layers[0].id);
-                let (core, open) = (&world.cores[*node as usize], &mut requested[*node as usize]);
+                let peer = world.nodes[*peer as usize].id;
+                let task = world.layers[0].id;
+                let core = &world.cores[*node as usize];
+                let open = &mut requested[*node as usize];
                 open.insert((peer, pieces.first));
                 open.retain(|(peer, first)| core.awaits_batch_starting_at(*peer, &task, *first));
                 peer_most = open.iter().filter(|it| it.0 == peer).count().max(peer_most);

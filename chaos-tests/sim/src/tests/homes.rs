@@ -8,7 +8,8 @@ use super::*;
 /// Runs a pull of ten nodes and disturbs its home. Returns the copies fetched from the registry and
 /// the longest stall on another node, each the worst over several seeds.
 fn worst(pieces: u32, disturb: impl Fn(&mut SimWorld, NodeNumber)) -> (f64, Duration) {
-    let (mut copies, mut stall) = (0.0, Duration::ZERO);
+    let mut copies = 0.0;
+    let mut stall = Duration::ZERO;
     for seed in 0..if is_long_run() { 8 } else { 2 } {
         let mut rig = Rig::new(10, pieces, seed);
         rig.run_until(pieces / 10);

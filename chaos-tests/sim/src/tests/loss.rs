@@ -84,7 +84,8 @@ fn number_from(variable: &str) -> Option<u64> {
 /// Runs a scenario with every seed. `disturb` gets the swarm in mid-pull and returns the nodes
 /// whose clients are not counted. The spares have the numbers from [`NODES`] on.
 fn play(spares: u32, disturb: impl Fn(&mut SimWorld) -> Vec<NodeNumber>) -> LossStats {
-    let (mut copies, mut stalls) = (Vec::new(), Vec::new());
+    let mut copies = Vec::new();
+    let mut stalls = Vec::new();
     let all = number_from(SEEDS_VARIABLE).map_or_else(|| seeds(SEEDS), |count| 0..count);
     for seed in number_from(SEED_VARIABLE).map_or(all, |seed| seed..seed + 1) {
         let mut rig = Rig::new(NODES + spares, PIECES, seed);
@@ -196,7 +197,8 @@ fn the_rest_finish_when_any_node_dies() {
 #[test]
 fn the_rest_finish_when_a_fifth_of_the_members_are_faulty() {
     use plan::Character::{Lying, Withholding};
-    let (mut copies, mut stalls) = (Vec::new(), Vec::new());
+    let mut copies = Vec::new();
+    let mut stalls = Vec::new();
     for seed in seeds(100) {
         let mut rig = Rig::new(20, 200, seed);
         for (node, character) in [(3, Lying), (7, Lying), (11, Withholding)] {
@@ -210,7 +212,8 @@ fn the_rest_finish_when_a_fifth_of_the_members_are_faulty() {
     }
     copies.sort_by(f64::total_cmp);
     stalls.sort_unstable();
-    let (half, most) = (copies[copies.len() / 2], copies[copies.len() - 1]);
+    let half = copies[copies.len() / 2];
+    let most = copies[copies.len() - 1];
     assert!(half <= 1.05 && most <= 1.5, "p50 {half:.3} max {most:.3}");
     // A live member that withholds its pieces is dropped after this time. That costs one wait in
     // total, not one per piece.

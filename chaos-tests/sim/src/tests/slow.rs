@@ -28,7 +28,8 @@ fn a_registry_that_is_no_faster_costs_one_trial() {
         }
         rig.scenario.connection_rate = Some(piece_in_ms(200));
         rig.run();
-        let (requests, fetched) = (rig.requests(), rig.fetched());
+        let requests = rig.requests();
+        let fetched = rig.fetched();
         assert!(
             requests <= 1 && fetched <= PIECES / 64,
             "{requests} {fetched}"

@@ -59,7 +59,9 @@ fn a_latecomer_costs_the_registry_nothing() {
 fn a_departed_node_is_not_a_source() {
     let mut rig = Rig::new(3, 100, 4);
     rig.run();
-    let (gone, layer, now) = (rig.nodes[0].id, rig.layers[0], rig.instant());
+    let gone = rig.nodes[0].id;
+    let layer = rig.layers[0];
+    let now = rig.instant();
     let home = homes(&rig, 1)[0];
     let home = rig.cores[home as usize].state_as_home();
     home.handle_member_left_task(gone, ServiceDownRequest { task: layer.id });
