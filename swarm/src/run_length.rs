@@ -7,40 +7,49 @@
 
 use std::time::Duration;
 
-use crate::times;
-
 /// A run should deliver bytes for this many times its time to first byte.
-const DELIVERY_TO_WAIT_RATIO: u32 = 4;
+const DELIVERY_TO_WAIT_RATIO: f64 = 4.0;
 
-/// Limit on the run length that a fetcher can ask for. It leaves most of a large blob to other
-/// fetchers.
-pub(crate) const REQUESTED_BYTES_MAX: u64 = 128 << 20;
+/// The longest wait that distance explains. An upstream that takes longer may only be busy.
+const DISTANCE_WAIT_MAX: Duration = Duration::from_millis(250);
+
+/// Limit on the bytes that an upstream counts as having missed through its distance. It leaves most
+/// of a large blob to other fetchers.
+const DISTANCE_BYTES_MAX: f64 = (32 << 20) as f64;
 
 /// The shortest time over which a rate is computed. A shorter measurement counts as this long.
-/// `REPEAT_DELAY_MIN` is used only because its length, 25 ms, fits.
-const ELAPSED_MIN: Duration = times::REPEAT_DELAY_MIN;
+const ELAPSED_MIN: Duration = Duration::from_millis(25);
 
-/// Returns the number of bytes that a run needs to amortise its time to first byte. The measured
-/// response has begun after `time_to_first_byte`, and then delivered `bytes` within `elapsed`.
-pub(crate) fn estimate_run_bytes(
-    previous_estimate: u64,
-    time_to_first_byte: Duration,
-    bytes: u64,
-    elapsed: Duration,
-) -> u64 {
-    // The delivery time is capped at a second (`times::BACKOFF`). Distance explains only a short
-    // time to first byte, and an upstream that takes longer is probably busy.
-    let wanted_delivery_time = (time_to_first_byte * DELIVERY_TO_WAIT_RATIO).min(times::BACKOFF);
-    let run_bytes =
-        (bytes as f64 * wanted_delivery_time.div_duration_f64(elapsed.max(ELAPSED_MIN))) as u64;
-    // A measurement shorter than `ELAPSED_MIN` is counted as longer than it was, which understates
-    // the rate. So it must not lower the estimate.
-    let estimate_min = if elapsed < ELAPSED_MIN {
-        previous_estimate
-    } else {
-        0
-    };
-    run_bytes.max(estimate_min).min(REQUESTED_BYTES_MAX)
+/// A response that has begun after `time_to_first_byte`, and then delivered `bytes` within
+/// `elapsed`.
+pub(crate) struct MeasuredResponse {
+    /// The position of the response's first byte in the blob.
+    pub(crate) offset: u64,
+    pub(crate) time_to_first_byte: Duration,
+    pub(crate) bytes: u64,
+    pub(crate) elapsed: Duration,
+}
+
+impl MeasuredResponse {
+    /// Returns the number of bytes that a run needs to amortise its time to first byte.
+    pub(crate) fn estimate_run_bytes(&self, previous_estimate: u64) -> u64 {
+        let bytes_within = |time: Duration| {
+            self.bytes as f64 * time.div_duration_f64(self.elapsed.max(ELAPSED_MIN))
+        };
+        // Only a wait that will recur counts. Its cause is distance, or an upstream that reads the
+        // blob from its start for each range, as Nexus does with an S3 blob store.
+        let by_distance = bytes_within(DISTANCE_WAIT_MAX).min(DISTANCE_BYTES_MAX);
+        let recurring_max = by_distance.max(self.offset as f64);
+        let missed_bytes = bytes_within(self.time_to_first_byte).min(recurring_max);
+        let run_bytes = (missed_bytes * DELIVERY_TO_WAIT_RATIO) as u64;
+        // A measurement shorter than `ELAPSED_MIN` understates the rate, so it must not lower the
+        // estimate.
+        if self.elapsed < ELAPSED_MIN {
+            run_bytes.max(previous_estimate)
+        } else {
+            run_bytes
+        }
+    }
 }
 
 #[cfg(test)]
@@ -57,10 +66,35 @@ mod tests {
             (64, 25, 2, 0, 64),
             (0, 125, 64, 50, 128),
         ] {
-            let [wait, elapsed] = [wait_ms, elapsed_ms].map(Duration::from_millis);
-            let run_bytes =
-                estimate_run_bytes(previous_mib << 20, wait, delivered_mib << 20, elapsed);
-            assert_eq!(run_bytes >> 20, expected_mib, "{wait:?}, {elapsed:?}");
+            let response = MeasuredResponse {
+                offset: 0,
+                time_to_first_byte: Duration::from_millis(wait_ms),
+                bytes: delivered_mib << 20,
+                elapsed: Duration::from_millis(elapsed_ms),
+            };
+            let run_bytes = response.estimate_run_bytes(previous_mib << 20);
+            assert_eq!(run_bytes >> 20, expected_mib, "{wait_ms}, {elapsed_ms}");
+        }
+    }
+
+    #[test]
+    fn an_upstream_that_reads_each_range_from_the_start_reads_a_blob_less_than_three_times() {
+        const RATE: u64 = 48 << 20;
+        for length in [320 << 20, 2 << 30, 20 << 30] {
+            let [mut offset, mut read_bytes, mut run_bytes] = [0; 3];
+            while offset < length {
+                let end = length.min(offset + run_bytes.max(16 << 20));
+                let response = MeasuredResponse {
+                    offset,
+                    time_to_first_byte: Duration::from_secs_f64(offset as f64 / RATE as f64),
+                    bytes: RATE,
+                    elapsed: Duration::from_secs(1),
+                };
+                run_bytes = response.estimate_run_bytes(run_bytes);
+                read_bytes += end;
+                offset = end;
+            }
+            assert!(read_bytes < 3 * length, "{read_bytes} of {length}");
         }
     }
 }

@@ -138,7 +138,7 @@ async fn the_gap_of_a_broken_tail_run_is_fetched_again() {
 
 #[tokio::test(start_paused = true)]
 async fn a_file_with_several_connections_arrives_whole_if_it_is_replaced() {
-    // The file changes before the first tail run, during the probe, and while all of them open.
+    // The file changes before the first tail run, during the step, and while all of them open.
     for at in [1, 2, 8] {
         let Download { time, requests, .. } =
             download_without_digest(Incident::ReplacedAt(at)).await;

@@ -8,6 +8,7 @@ mod registries;
 mod rig;
 mod slow;
 mod warm;
+mod connections;
 mod zones;
 
 use std::time::Duration;

@@ -16,6 +16,7 @@ use darter_tracker::UpstreamKey;
 use super::Node;
 use super::pulls::ActivePull;
 use crate::concurrency::{Concurrency, UpstreamSample};
+use crate::task::Downloader;
 use crate::times;
 
 /// Returns the key of a pull's controller: that of its credentials if they have their own
@@ -53,15 +54,18 @@ impl Node {
             .pulls
             .iter()
             .filter(|active| controller_key(&self.concurrency_controllers, active) == key);
-        let run_rates = Vec::from_iter(
-            pulls_of_controller.flat_map(|active| active.pull.downloader.run_rates()),
-        );
+        let downloaders = pulls_of_controller.map(|active| &active.pull.downloader);
+        let run_rates = Vec::from_iter(downloaders.clone().flat_map(Downloader::run_rates));
+        // Each waiting reader may have a run. The reader of the sample's pull has just been served.
+        let waiting_count = downloaders.filter(|pull| pull.has_waiting_reader()).count();
+        let is_waiting = self.pulls[index].pull.downloader.has_waiting_reader();
+        let needed_runs = (waiting_count + usize::from(!is_waiting)).max(self.tuning.runs_per_node);
         let controller = self
             .concurrency_controllers
             .entry(key)
             .or_insert_with(|| Concurrency::new(now));
         let allowed_before = controller.allowed_runs(now);
-        controller.record(sample, &run_rates, now);
+        controller.record(sample, &run_rates, needed_runs, now);
         let has_changed = controller.allowed_runs(now) != allowed_before;
         // If the upstream has asked for a pause, that counts as a rate limit on the pull's
         // credentials. If they still use the upstream's controller, they get their own. The
@@ -74,7 +78,7 @@ impl Node {
             self.concurrency_controllers
                 .insert(credentials_key, credentials_controller);
         }
-        has_changed || sample.pause.is_some()
+        has_changed || sample.pause.is_some() || sample.has_unserved_run
     }
 
     /// Tells each pull how many runs the other pulls of its controller have. A pull that has waited

@@ -134,7 +134,7 @@ impl Downloader {
     }
 
     /// Returns whether a reader waits for a missing piece.
-    pub(super) fn has_waiting_reader(&self) -> bool {
+    pub(crate) fn has_waiting_reader(&self) -> bool {
         let mut waiting = self.readers.waiting.values();
         waiting.any(|waiting| !self.pieces.stored().contains(waiting.piece))
     }

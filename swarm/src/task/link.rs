@@ -738,6 +738,7 @@ impl Downloader {
         let UpstreamAdvice {
             desired_run_bytes,
             is_limited_to_one_run,
+            ..
         } = self.upstream_runs.advice;
         let run_bytes = desired_run_bytes * if is_limited_to_one_run { 4 } else { 1 };
         let options = PullOptions {

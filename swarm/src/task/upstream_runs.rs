@@ -329,6 +329,8 @@ impl UpstreamRuns {
         let Some(state) = self.runs.remove(&run) else {
             return;
         };
+        self.sample.has_unserved_run |=
+            error_class == ErrorClass::Down && state.response != ResponseState::Streaming;
         // Another run is still delivering these pieces, so the failure does not count towards
         // giving up.
         if state.is_hedge_or_tail() {

@@ -17,7 +17,7 @@ use darter_tracker::{
 
 use super::Swarm;
 use crate::home::lease::{SOLE_DOWNLOADER_RUNS_MAX, next_run_piece_count};
-use crate::{run_length, times};
+use crate::times;
 
 /// A member counts as keeping up with the upstream if it has this share of the pieces that have
 /// been fetched so far. The other pieces may still be on their way to it.
@@ -248,8 +248,6 @@ impl Swarm {
         let geometry = self.geometry?;
         let registry = request.registry;
         let stuck_fetchers = self.leases.fetchers_stuck_on_other_registry(registry, now);
-        let requested_max =
-            run_length::REQUESTED_BYTES_MAX / u64::from(geometry.piece_size().bytes());
         let lease_request = LeaseRequest {
             swarm: self,
             geometry,
@@ -258,7 +256,7 @@ impl Swarm {
             distrusted,
             banned: self.banned(now),
             stuck_fetchers: stuck_fetchers.filter(|node| *node != caller).collect(),
-            requested_piece_count: request.options.piece_count_min.min(requested_max as u32),
+            requested_piece_count: request.options.piece_count_min.min(geometry.pieces()),
             defers_to_other_home: self.leasing_deferred_until.is_some_and(|until| now < until),
             is_partial_read: request.options.is_partial_read,
             is_final_request: request.options.is_final_request,

@@ -138,6 +138,13 @@ impl Run {
         )
     }
 
+    /// Keeps the time in which this node holds the run back from making it look silent or slow.
+    pub(super) fn restart_timers(&mut self, now: Instant) {
+        self.last_active = now;
+        self.measured_since = now;
+        self.measured_from_piece = self.next_piece;
+    }
+
     pub(super) fn will_deliver(&self, piece: PieceIndex) -> bool {
         self.pieces.contains(piece) && piece.0 >= self.next_piece
     }

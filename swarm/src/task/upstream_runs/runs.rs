@@ -9,12 +9,13 @@ use std::time::{Duration, Instant};
 use darter_tracker::{Lease, NodeId, PieceIndex};
 
 use super::super::Downloader;
-use super::run::ResponseExtent;
+use super::run::{ResponseExtent, ResponseState, RunPurpose};
 use crate::home::lease::READ_AHEAD_PIECES;
 use crate::retry::ErrorClass;
+use crate::run_length::MeasuredResponse;
 use crate::task::action::{Action, RunId};
+use crate::times;
 use crate::upload::UnsharedPieces;
-use crate::{run_length, times};
 
 /// How long a node waits before it asks for another lease, after it has got a lease in which it
 /// wants no piece. An immediate request would get the same lease again.
@@ -87,9 +88,13 @@ impl Downloader {
         let time_to_first_byte =
             first_piece_at.saturating_duration_since(run.started_at + time_per_piece);
         let bytes = u64::from(pieces_after_first) * u64::from(self.geometry.piece_size().bytes());
-        let previous_estimate = upstream.advice.desired_run_bytes;
-        let run_bytes =
-            run_length::estimate_run_bytes(previous_estimate, time_to_first_byte, bytes, elapsed);
+        let response = MeasuredResponse {
+            offset: self.geometry.offset(run.pieces.first),
+            time_to_first_byte,
+            bytes,
+            elapsed,
+        };
+        let run_bytes = response.estimate_run_bytes(upstream.advice.desired_run_bytes);
         upstream.advice.desired_run_bytes = run_bytes;
         upstream.sample.desired_run_bytes = Some(run_bytes);
     }
@@ -101,6 +106,7 @@ impl Downloader {
         self.drop_dead_runs(now);
         self.drop_lost_trial(now);
         self.stop_losers_of_hedges();
+        self.give_back_connections();
         self.hedge_slow_runs(now);
         self.prune_awaiting_upload(now);
         self.start_tail_runs(now);
@@ -109,11 +115,24 @@ impl Downloader {
             .is_homeless_or_home_silent(&self.silence_timeouts, now);
         let stop_actions = self.upstream_runs.end_unwanted(self.pieces.unwanted());
         self.actions.extend(stop_actions);
+        // The long run does not read what tail runs deliver.
+        let mut runs = self.upstream_runs.runs.values();
+        let has_tails = runs.any(|run| run.purpose == RunPurpose::Tail);
+        let long_run_end = has_tails
+            .then(|| self.long_run_and_start_of_tails())
+            .flatten();
         for (id, run) in &mut self.upstream_runs.runs {
+            let end = match long_run_end {
+                Some((long_run, end)) if long_run == *id => end,
+                _ => run.pieces.end(),
+            };
+            if end <= run.next_piece && run.credited_piece_count == 0 {
+                run.restart_timers(now);
+            }
             let pieces_per_batch =
                 run.batch_size(&self.geometry, &self.tuning, self.pieces_per_batch_min);
             while run.credited_piece_count < READ_AHEAD_PIECES
-                && run.next_piece + run.credited_piece_count < run.pieces.end()
+                && run.next_piece + run.credited_piece_count < end
                 && run.is_wanted(self.pieces.unwanted())
             {
                 // Apart from hedges and tail runs, a run lacks a lease if `fallback` has started it
@@ -130,7 +149,7 @@ impl Downloader {
                 // peer can then take them with one request.
                 let first = run.next_piece + run.credited_piece_count;
                 let to_batch_end = pieces_per_batch - first % pieces_per_batch;
-                let count = to_batch_end.min(run.pieces.end() - first);
+                let count = to_batch_end.min(end - first);
                 run.credited_piece_count += count;
                 self.actions
                     .push_back(Action::ReadBatch { run: *id, count });
@@ -181,6 +200,37 @@ impl Downloader {
             .find(|(_, run)| run.will_deliver(last_trial_piece))
         {
             self.upstream_runs.abandon(run);
+            self.actions.push_back(Action::StopRun { run });
+        }
+    }
+
+    /// Stops the runs beyond the node's limit, once the upstream has no connection left. They could
+    /// otherwise keep the node's other requests out for minutes. Each reader keeps a run, and the
+    /// runs furthest ahead go first.
+    fn give_back_connections(&mut self) {
+        let upstream = &mut self.upstream_runs;
+        let Some(full_at) = upstream.advice.full_at else {
+            return;
+        };
+        let open_runs = upstream.runs.iter();
+        let mut open_runs = Vec::from_iter(open_runs.filter(|(_, run)| run.counts_towards_limit()));
+        // The limit is not known until the upstream has served or refused every request.
+        if open_runs
+            .iter()
+            .any(|(_, run)| run.response != ResponseState::Streaming)
+        {
+            return;
+        }
+        open_runs.sort_by_key(|(_, run)| run.next_piece);
+        let share = upstream
+            .all_pulls_runs_max
+            .saturating_sub(upstream.other_pulls_run_count);
+        let kept_count = share.max(upstream.partial_read_reader_count).max(1);
+        // A later run has been started in spite of the limit, and would only be started again.
+        let excess = open_runs.into_iter().skip(kept_count);
+        let excess = excess.filter(|(_, run)| run.started_at <= full_at);
+        for run in Vec::from_iter(excess.map(|(id, _)| *id)) {
+            upstream.abandon(run);
             self.actions.push_back(Action::StopRun { run });
         }
     }

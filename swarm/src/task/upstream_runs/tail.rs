@@ -3,12 +3,11 @@
 //! A file without a digest may be replaced at any time, and only a response that has already begun
 //! still delivers the old version. So one run, the *long run*, covers all of such a file. If the
 //! upstream limits each connection, that run alone would be slow. Tail runs therefore work
-//! backwards from the file's end towards the long run's position, and the task is complete when
-//! they reach that position. If the upstream refuses the tail runs, the long run still delivers
-//! every piece.
+//! backwards from the file's end towards the long run's position. The long run waits where it meets
+//! them. If the upstream refuses the tail runs, the long run still delivers every piece.
 //!
-//! The price is wasted traffic: the bytes of the long run's response that are already in flight
-//! when the tail runs reach its position.
+//! The price is wasted traffic: the bytes of the long run's response that wait in the sockets when
+//! the task is complete.
 
 use std::time::Instant;
 
@@ -18,6 +17,7 @@ use super::UpstreamRuns;
 use super::run::{ResponseExtent, Run, RunPurpose};
 use crate::retry::ErrorClass;
 use crate::task::Downloader;
+use crate::task::action::RunId;
 use crate::times;
 
 /// A run that is shorter than this gets no tail runs. The few MiB in a socket's buffers are wasted
@@ -87,20 +87,9 @@ impl Downloader {
     /// is near enough to read those pieces itself (see the last case below), or if the limits allow
     /// no further run.
     fn next_tail(&self, now: Instant) -> Option<PieceRange> {
-        let long_run = self
-            .upstream_runs
-            .runs
-            .values()
-            .find(|run| self.is_long(run))?;
-        // The long run is already reading `credited_piece_count` pieces from `next_piece` on, so
-        // its position is taken to be after them.
+        let (long_run, tail_end) = self.long_run_and_start_of_tails()?;
+        let long_run = self.upstream_runs.runs.get(&long_run)?;
         let long_position = long_run.next_piece + long_run.credited_piece_count;
-        let mut tail_end = long_run.pieces.end();
-        while tail_end > long_position
-            && let Some(first) = self.start_of_covered(PieceIndex(tail_end - 1))
-        {
-            tail_end = first.0;
-        }
         // A tail run normally gets the share that each run would have if the long run were split
         // among `fetchers_max` runs, the most that a task may have.
         let usual_piece_count = long_run.pieces.count / self.tuning.fetchers_max as u32;
@@ -134,6 +123,20 @@ impl Downloader {
             first: PieceIndex(tail_end - count),
             count,
         })
+    }
+
+    /// Returns the long run, and the piece from which on all of its pieces are covered or credited.
+    pub(super) fn long_run_and_start_of_tails(&self) -> Option<(RunId, u32)> {
+        let mut runs = self.upstream_runs.runs.iter();
+        let (id, long_run) = runs.find(|(_, run)| self.is_long(run))?;
+        let long_position = long_run.next_piece + long_run.credited_piece_count;
+        let mut start = long_run.pieces.end();
+        while start > long_position
+            && let Some(first) = self.start_of_covered(PieceIndex(start - 1))
+        {
+            start = first.0;
+        }
+        Some((*id, start))
     }
 
     /// Returns `piece` itself if it is stored, or else the first piece of the tail run that
