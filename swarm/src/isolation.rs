@@ -3,7 +3,7 @@
 //! A node that fails to reach several members in a row has a bad link, is behind a firewall or runs
 //! a different version. Every further attempt delays its clients. The node therefore isolates
 //! itself: it uses only the upstream for an *isolation period*, and then tries its peers again. A
-//! response from any member ends the isolation.
+//! response from any member ends the isolation, and the agent keeps probing members for one.
 //!
 //! [`crate::task`] decides which individual peers to avoid, and [`crate::home`] handles complaints
 //! about them.

@@ -219,7 +219,7 @@ impl Node {
 
 impl Node {
     /// Records that `member` has responded, or has contacted this node.
-    pub(super) fn record_member_responded(&mut self, member: NodeId) {
+    pub fn record_member_responded(&mut self, member: NodeId) {
         if member != self.id {
             self.reachability.isolation.record_response();
         }

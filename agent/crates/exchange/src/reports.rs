@@ -15,6 +15,7 @@ use std::time::Duration;
 
 use darter_common::lock::lock;
 use darter_swarm::isolation::Isolation;
+use darter_tracker::NodeId;
 use darter_transport::Transport;
 use futures_util::StreamExt as _;
 use futures_util::future::join_all;
@@ -25,7 +26,7 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 use self::departures::Departures;
 pub use self::departures::HOT_RESTART_MAX;
 pub use self::report::{FailedCheck, GetNodeReport, NodeReport};
-use crate::gossip::tracker::GossipTracker;
+use crate::gossip::tracker::{GossipTracker, TrackerEvent};
 use crate::gossip::{Member, Roster};
 use crate::members;
 use crate::questions::{AskError, MemberClient, Question as _};
@@ -45,6 +46,14 @@ const SUCCESSOR_WAIT_MAX: Duration = Duration::from_secs(30);
 
 type ReportReply = Option<NodeReport>;
 type ReportReplies = Arc<[(Member, ReportReply)]>;
+
+/// The result of one round of probes.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Probed {
+    Answered(NodeId),
+    Silent,
+    NoPeers,
+}
 
 /// Collects the reports of the other members.
 pub struct MemberQueries {
@@ -173,14 +182,15 @@ impl MemberQueries {
     /// Returns whether this node has had peers, and reaches none of them now.
     pub async fn is_cut_off(&self) -> bool {
         let is_alone = self.roster.borrow().other_members.is_empty();
-        is_alone && !self.departed().is_empty() || self.are_probed_peers_silent().await
+        is_alone && !self.departed().is_empty() || self.probe_peers().await == Probed::Silent
     }
 
     /// Keeps [`Self::is_this_node_isolated`] up to date. Whenever a pull fails to reach a member,
     /// this probes members until one responds.
     ///
     /// The node's loop also judges whether the node is isolated ([`Isolation`]), but that judgement
-    /// changes only during pulls. The probes keep `is_isolated` up to date between pulls too.
+    /// changes only during pulls. The probes keep `is_isolated` up to date between pulls too, and
+    /// a response ends the loop's isolation without waiting for its backoff.
     pub async fn monitor_reachability(&self, tracker: &GossipTracker) {
         let mut reachability = tracker.reachability.clone();
         while reachability.changed().await.is_ok() {
@@ -189,26 +199,37 @@ impl MemberQueries {
                 continue;
             }
             for round in 1.. {
-                let are_silent = self.are_probed_peers_silent().await;
+                let probed = self.probe_peers().await;
+                if let Probed::Answered(member) = probed {
+                    // Sending fails only if the agent is stopping.
+                    let _ = tracker
+                        .events
+                        .send(TrackerEvent::ProbeAnswered(member))
+                        .await;
+                }
+                let are_silent = probed == Probed::Silent;
                 let is_isolated = are_silent && round >= PROBE_ROUNDS_MIN;
                 self.is_isolated.store(is_isolated, Ordering::Relaxed);
                 sleep(PROBE_INTERVAL).await;
-                if !are_silent {
+                // A firewall may have stopped gossip too, so that the peers are yet to return.
+                if !are_silent && !tracker.is_isolated() {
                     break;
                 }
             }
         }
     }
 
-    /// Probes up to `PROBED_MEMBERS_MAX` random peers. Returns `true` if there are peers and none
-    /// of them responds.
-    async fn are_probed_peers_silent(&self) -> bool {
+    /// Probes up to `PROBED_MEMBERS_MAX` random peers.
+    async fn probe_peers(&self) -> Probed {
         let roster = self.roster.borrow().clone();
         let members = roster.other_members.values().copied();
         let members = members.sample(&mut rand::rng(), PROBED_MEMBERS_MAX);
-        let probes = members.into_iter().map(|member| self.responds(member));
-        let has_responded = join_all(probes).await;
-        !has_responded.is_empty() && !has_responded.contains(&true)
+        let has_responded = join_all(members.iter().map(|member| self.responds(*member))).await;
+        match has_responded.iter().position(|responded| *responded) {
+            Some(index) => Probed::Answered(members[index].id),
+            None if members.is_empty() => Probed::NoPeers,
+            None => Probed::Silent,
+        }
     }
 
     /// Locks the departures, and brings them up to date with the roster.

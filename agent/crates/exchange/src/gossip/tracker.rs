@@ -32,6 +32,8 @@ pub(crate) enum TrackerEvent {
     Call(NodeId, Box<Call>, oneshot::Sender<Reply>),
     /// A caller has stopped waiting, and has closed the channel for its reply.
     CallAbandoned,
+    /// A member has answered a probe.
+    ProbeAnswered(NodeId),
 }
 
 /// The [`darter_tracker::Tracker`] whose homes are the members that gossip has found.

@@ -96,6 +96,7 @@ impl<T: Tracker + 'static> NodeLoop<'_, T> {
                 let task = None;
                 self.send_call(home, task, number, *call);
             }
+            TrackerEvent::ProbeAnswered(member) => self.node.record_member_responded(member),
             TrackerEvent::CallAbandoned => {
                 // The event does not say which caller has stopped waiting.
                 self.calls.callers_outside_loop.retain(|number, caller| {
