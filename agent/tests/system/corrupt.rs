@@ -161,7 +161,7 @@ async fn rotten_cache(of_home: bool) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_source_finishes_a_response_that_the_cache_fails() {
+async fn the_source_replaces_a_corrupt_piece_during_a_response() {
     for has_ranges in [true, false] {
         let mut plan = StagePlan {
             agents: 1,
@@ -181,8 +181,35 @@ async fn the_source_finishes_a_response_that_the_cache_fails() {
         flip(&path, blob.length() / 2);
         let reply = wire::get(&stage.through(0), &stage.blob_path(&blob.digest()), &[]).await;
         assert!(reply.whole().await == blob.read(0..blob.length()));
-        assert!(stage.sum("darter_fallbacks_total").await > 0);
+        let again = stage.settled().await.blob_bytes() - stage.image.blob_bytes();
+        assert!(again > 0 && (again <= MIB || !has_ranges), "{again}");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_peer_replaces_corrupt_pieces_during_a_response_in_an_outage() {
+    let stage = Stage::start(StagePlan {
+        agents: 2,
+        layers: vec![12 * MIB],
+        overrides: written_at_once(),
+        ..StagePlan::default()
+    })
+    .await;
+    let blob = stage.image.layers()[0].clone();
+    stage.pull_all().await;
+    let path = published(stage.agent(0), &blob.digest());
+    wait::until("the blob is at rest", async || {
+        path.exists() && !is_open(&path)
+    })
+    .await;
+    for at in [blob.length() / 2, blob.length() - 1] {
+        flip(&path, at);
+    }
+    let way = stage.through(0);
+    let url = stage.blob_path(&blob.digest());
+    stage.registry.stop().await;
+    let reply = wire::get(&way, &url, &[]).await;
+    assert!(reply.whole().await == blob.read(0..blob.length()));
 }
 
 /// Returns whether a process has this file open.

@@ -71,6 +71,8 @@ pub(super) struct RangeReader {
     /// blob that is not verified yet. A new supplier compares this CRC with that of the start of
     /// its own copy (see `remainder`).
     checksum: Option<crc32fast::Hasher>,
+    /// The value of `delivered_bytes` at the last [`Continuation::Repair`].
+    repaired_at_bytes: Option<u64>,
     supplier: Supplier,
     /// The supplier's bytes from the position on.
     bytes: BlobStream,
@@ -118,6 +120,7 @@ impl RangeReader {
             opened_at: Instant::now(),
             delivered_bytes: 0,
             checksum: None,
+            repaired_at_bytes: None,
             supplier: Supplier::Cache,
             bytes: stream::empty().boxed(),
             truncation: None,
@@ -311,6 +314,7 @@ impl RangeReader {
             interruption.tried.push(step);
             let opened = match step {
                 Continuation::Parts => self.rest_in_parts(),
+                Continuation::Repair => self.rest_from_repaired_cache().await.ok(),
                 // Unlike `Continuation::Upstream`, this also reports that the cache has failed.
                 // `FallbackReason::NoCache` stands for that failure, not for the header `no-cache`.
                 Continuation::BypassCache(time_limit) => {
@@ -406,6 +410,9 @@ impl RangeReader {
             // one.
             _ => false,
         };
+        let blob = self.pulls.context.store.find(&self.read.task());
+        let has_lost_piece =
+            blob.is_some_and(|blob| blob.subscribe().borrow().lost_piece_count > 0);
         Interruption {
             cause,
             stage,
@@ -417,6 +424,7 @@ impl RangeReader {
             has_successor: self.pulls.successor.is_set(),
             allows_upstream_takeover: self.allows_takeover(),
             is_stream_only: self.pulls.context.store.is_stream_only(&self.read.task()),
+            is_repairable: has_lost_piece && self.repaired_at_bytes != Some(self.delivered_bytes),
             tried: Vec::new(),
         }
     }
@@ -440,6 +448,15 @@ impl RangeReader {
             self.truncation.take()?,
         );
         Some(rest.try_flatten_stream().boxed())
+    }
+
+    async fn rest_from_repaired_cache(&mut self) -> Result<BlobStream, PullError> {
+        self.repaired_at_bytes = Some(self.delivered_bytes);
+        // The new pieces may differ from the old ones, like those of another supplier.
+        self.leave_cache(Supplier::Cache);
+        let download = self.file_download().cloned();
+        let delivered = self.delivered();
+        remainder::from_cache(&self.pulls, self.read.clone(), delivered, download).await
     }
 
     async fn rest_from_successor(&mut self) -> Result<BlobStream, PullError> {

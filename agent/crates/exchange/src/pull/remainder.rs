@@ -1,5 +1,6 @@
 //! Opens the rest of a read at a new supplier, after another supplier has delivered its start. The
-//! new supplier is the upstream, or the successor of the agent that began the read.
+//! new supplier is the upstream, the successor of the agent that began the read, or a new pull that
+//! replaces a corrupt piece in the cache.
 //!
 //! A client that reads a whole blob relies on the agent to verify it, but that check comes at the
 //! blob's end, which the first supplier has not reached. So a *second read* gets the whole blob
@@ -18,11 +19,46 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::download_stats::Download;
 use super::error::PullError;
+use super::open::{find_or_pull, find_or_pull_from_peers};
 use super::pulls::Pulls;
 use super::request::BlobStream;
 use super::task_read::{Delivered, TaskRead};
 use super::uncached;
 use super::withhold::withhold_end;
+
+/// Opens the rest of `read` in the cache, with a pull for the missing pieces. `file_download` is
+/// that of the file, if `read` is a part.
+pub(super) async fn from_cache(
+    pulls: &Arc<Pulls>,
+    read: TaskRead,
+    delivered: Delivered,
+    file_download: Option<Arc<Download>>,
+) -> Result<BlobStream, PullError> {
+    let open_in_cache = |read| {
+        let pulls = pulls.clone();
+        let file_download = file_download.clone();
+        async move {
+            match read {
+                TaskRead::Blob(request) => {
+                    let (bytes, watch) = find_or_pull(&pulls, *request, file_download).await?;
+                    // A slow disk ends the stream early, which must not pass for its end.
+                    let end = stream::once(async move {
+                        let has_ended_early = watch.is_some_and(|watch| watch.has_ended_early());
+                        has_ended_early.then(|| Err(PullError::store("the disk is too slow")))
+                    });
+                    Ok(bytes.chain(end.filter_map(ready)).boxed())
+                }
+                TaskRead::FromPeers(task, length, range) => {
+                    find_or_pull_from_peers(&pulls, task, length, range).await
+                }
+                TaskRead::UnknownLength(..) => Err(PullError::RangeNotShared),
+            }
+        }
+        .boxed()
+    };
+    let is_verified = false;
+    open(pulls, read, delivered, is_verified, open_in_cache).await
+}
 
 /// Opens the rest of `read` at its upstream.
 pub(super) async fn from_upstream(

@@ -3,7 +3,8 @@
 //! The reader, `range_reader`, asks [`continuation`] for one step at a time, and records each step
 //! that it has tried. After a failure, the steps come in this order:
 //!
-//! 1. The same task from another supplier: the successor after a hot restart, or the upstream.
+//! 1. The same task from the cache again, if that has only lost a piece, or from another supplier:
+//!    the successor after a hot restart, or the upstream.
 //! 2. The blob's parts, if the cache has no room for the whole blob.
 //! 3. The rest of the whole response from the upstream (a *takeover*), if the request allows that.
 //!
@@ -48,6 +49,9 @@ pub(in crate::pull) struct Interruption {
     /// Whether the blob passes through the cache without being stored, because the disk is too
     /// slow.
     pub(in crate::pull) is_stream_only: bool,
+    /// Whether the cache has dropped a piece of the task as corrupt, and the read has advanced
+    /// since its last [`Continuation::Repair`].
+    pub(in crate::pull) is_repairable: bool,
     /// Whether the request allows a takeover after a failure. Only a request to an S3 store does,
     /// once its response has begun.
     pub(in crate::pull) allows_upstream_takeover: bool,
@@ -157,6 +161,9 @@ pub(in crate::pull) enum Continuation {
     /// After `Cause::Truncated`, read the rest of the blob in parts, and go on hashing it for its
     /// digest.
     Parts,
+    /// Read the rest from the cache again, whose pull gets the lost pieces from a peer or the
+    /// upstream.
+    Repair,
     /// Like `Upstream`, but also log that the cache has failed, and count that in the metrics.
     BypassCache(Duration),
     /// Read the rest of the task from the successor, which has this long to begin its response.
@@ -183,7 +190,8 @@ pub(in crate::pull) fn continuation(interruption: &Interruption) -> Continuation
         Cause::Truncated => vec![Continuation::Parts],
         Cause::SignatureExpiring => vec![Continuation::UpstreamTakeover],
         _ => {
-            let mut steps = interruption.other_suppliers();
+            let mut steps = Vec::from_iter(interruption.repair_step());
+            steps.extend(interruption.other_suppliers());
             steps.extend(interruption.step_for_form());
             steps.extend(interruption.takeover_step());
             steps
@@ -196,6 +204,16 @@ pub(in crate::pull) fn continuation(interruption: &Interruption) -> Continuation
 }
 
 impl Interruption {
+    fn repair_step(&self) -> Option<Continuation> {
+        let has_lost_piece = self.is_repairable
+            && self.cause == Cause::CacheFailed
+            && self.supplier == Supplier::Cache
+            && self.stage == Stage::Reading;
+        let is_cache_usable = !self.has_successor && !self.is_stream_only;
+        (has_lost_piece && is_cache_usable && self.scope.may_change_supplier())
+            .then_some(Continuation::Repair)
+    }
+
     /// Returns the steps that ask other suppliers for the rest of the same task, in order.
     fn other_suppliers(&self) -> Vec<Continuation> {
         let wait_for_successor = Continuation::Successor(None);

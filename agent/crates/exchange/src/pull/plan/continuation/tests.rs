@@ -4,7 +4,8 @@ use super::Cause::{
     CacheFailed, CacheFull, Other, SignatureExpiring, Stopping, Truncated, WrongBytes,
 };
 use super::Continuation::{
-    BypassCache, GiveUp, OtherForm, Parts, ReportWrongBytes, Successor, Upstream, UpstreamTakeover,
+    BypassCache, GiveUp, OtherForm, Parts, Repair, ReportWrongBytes, Successor, Upstream,
+    UpstreamTakeover,
 };
 use super::*;
 
@@ -27,6 +28,7 @@ fn read(cause: Cause, change: impl FnOnce(&mut Interruption)) -> Interruption {
         has_sent_nothing: false,
         has_successor: false,
         is_stream_only: false,
+        is_repairable: false,
         allows_upstream_takeover: false,
         tried: Vec::new(),
     };
@@ -74,6 +76,7 @@ fn the_upstream_replaces_the_cache_once_the_response_has_begun() {
     let whole = ReadScope::Range(Form::Whole);
     assert_steps([
         ("a broken disk", read(CacheFailed, |_| {}), &[BYPASS]),
+        ("a corrupt piece", read(CacheFailed, |read| read.is_repairable = true), &[Repair, BYPASS]),
         ("a full disk", read(CacheFull, |_| {}), &[BYPASS]),
         ("the proxy can forward", opening(CacheFailed, whole, Progress::NotBegun), &[]),
         ("parts may fit",
