@@ -40,7 +40,10 @@ impl MeasuredResponse {
         // blob from its start for each range, as Nexus does with an S3 blob store.
         let by_distance = bytes_within(DISTANCE_WAIT_MAX).min(DISTANCE_BYTES_MAX);
         let recurring_max = by_distance.max(self.offset as f64);
-        let missed_bytes = bytes_within(self.time_to_first_byte).min(recurring_max);
+        // With the second cause, the next run lies further into the blob, and waits longer.
+        let beyond_distance = self.time_to_first_byte.saturating_sub(DISTANCE_WAIT_MAX);
+        let next_wait = self.time_to_first_byte + beyond_distance.mul_f64(DELIVERY_TO_WAIT_RATIO);
+        let missed_bytes = bytes_within(next_wait).min(recurring_max);
         let run_bytes = (missed_bytes * DELIVERY_TO_WAIT_RATIO) as u64;
         // A measurement shorter than `ELAPSED_MIN` understates the rate, so it must not lower the
         // estimate.
@@ -50,6 +53,12 @@ impl MeasuredResponse {
             run_bytes
         }
     }
+}
+
+/// Returns the longest run to ask for once `stored_bytes` of a blob have arrived. An estimate from
+/// the end of another blob must not give all of this one to a single connection.
+pub(crate) fn run_bytes_max(stored_bytes: u64) -> u64 {
+    (DISTANCE_BYTES_MAX.max(stored_bytes as f64) * DELIVERY_TO_WAIT_RATIO) as u64
 }
 
 #[cfg(test)]
@@ -87,10 +96,13 @@ mod tests {
                 let response = MeasuredResponse {
                     offset,
                     time_to_first_byte: Duration::from_secs_f64(offset as f64 / RATE as f64),
-                    bytes: RATE,
+                    // The link is slower than the upstream's own store.
+                    bytes: RATE / 3,
                     elapsed: Duration::from_secs(1),
                 };
-                run_bytes = response.estimate_run_bytes(run_bytes);
+                run_bytes = response
+                    .estimate_run_bytes(run_bytes)
+                    .min(run_bytes_max(end));
                 read_bytes += end;
                 offset = end;
             }

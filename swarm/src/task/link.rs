@@ -29,7 +29,7 @@ use super::{Downloader, WaitingReader};
 use crate::backoff::backoff;
 use crate::concurrency::{UpstreamAdvice, UpstreamSample};
 use crate::silence::SilenceEstimator;
-use crate::{batch, times};
+use crate::{batch, run_length, times};
 
 /// Limit on the total size of the batches that a node's runs from one upstream are reading. A
 /// *batch* here is the consecutive pieces that a run reads and stores together. Each run holds its
@@ -741,13 +741,16 @@ impl Downloader {
             ..
         } = self.upstream_runs.advice;
         let run_bytes = desired_run_bytes * if is_limited_to_one_run { 4 } else { 1 };
+        let piece_bytes = u64::from(self.geometry.piece_size().bytes());
+        let stored_bytes = u64::from(self.stored_pieces().count()) * piece_bytes;
+        let run_bytes = run_bytes.min(run_length::run_bytes_max(stored_bytes));
         let options = PullOptions {
             is_partial_read: is_partial,
             // A window normally makes the pull a partial read. It is lifted while the upstream
             // ignores ranges or may refuse a later request.
             is_final_request: !is_partial && self.readers.window_piece_count.is_some(),
             is_trial: false,
-            piece_count_min: (run_bytes / u64::from(self.geometry.piece_size().bytes())) as u32,
+            piece_count_min: (run_bytes / piece_bytes) as u32,
         };
         self.send_pull_piece(home, lacking, options, urgent, can_fetch, now);
     }
