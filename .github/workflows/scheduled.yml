@@ -46,6 +46,7 @@ jobs:
           - releases-large
           - disk-stalls
           - disk-slow
+          - disk-resume
           - disk-herd
           - drops
           - installed
@@ -73,6 +74,7 @@ jobs:
           - case: ${{ !vars.LAB_RUNNER && 'cluster-models' }}
           - case: ${{ !vars.LAB_RUNNER && 'cluster-unpack' }}
           - case: ${{ !vars.LAB_RUNNER && 'disk-slow' }}
+          - case: ${{ !vars.LAB_RUNNER && 'disk-resume' }}
           - case: ${{ !vars.LAB_RUNNER && 'disk-herd' }}
           # These need more disk space than they have.
           - case: ${{ !vars.LAB_RUNNER && 's3-large-endpoint' }}

@@ -263,12 +263,15 @@ impl LabAgent {
     /// Builds a `curl` that downloads a blob to `file` with this agent as its mirror. It fails on
     /// truncation.
     pub(crate) fn curl_mirrored(&self, digest: &str, file: &Path) -> Invocation {
-        let url = format!("{PROXY}/v2/lab/image/blobs/{digest}?ns={}", self.registry);
         self.host
             .run("curl")
             .args(["-sS", "--fail", "--output"])
             .arg(file)
-            .arg(url)
+            .arg(self.mirrored_url(digest))
+    }
+
+    pub(crate) fn mirrored_url(&self, digest: &str) -> String {
+        format!("{PROXY}/v2/lab/image/blobs/{digest}?ns={}", self.registry)
     }
 
     /// Builds a `curl` that uses this agent as a proxy, as docker does.

@@ -496,6 +496,11 @@ pub(crate) const ON_DEMAND: &[LabCase] = &[
         run: |world| Box::pin(disk::is_slow(world)),
     },
     LabCase {
+        name: "disk-resume",
+        tools: disk::TOOLS,
+        run: |world| Box::pin(disk::is_slow_for_resumption(world)),
+    },
+    LabCase {
         name: "disk-herd",
         tools: disk::TOOLS,
         run: |world| Box::pin(disk::herd_is_slow(world)),

@@ -32,13 +32,23 @@ pub(crate) struct OriginServer {
     pub(crate) host: Host,
     /// Its name in image names.
     pub(crate) name: String,
-    _daemon: Daemon,
+    daemon: Daemon,
 }
 
 impl OriginServer {
     /// Serves one image's layout over plain HTTP on a new host, under every repository name.
     pub(crate) async fn start(world: &mut World, image: &LabImage) -> Result<Self> {
         let host = world.host("origin").await?;
+        Self::on(host, world, image).await
+    }
+
+    /// Serves the files that the image's layout has now.
+    pub(crate) async fn reload(self, world: &World, image: &LabImage) -> Result<Self> {
+        self.daemon.kill().await?;
+        Self::on(self.host, world, image).await
+    }
+
+    async fn on(host: Host, world: &World, image: &LabImage) -> Result<Self> {
         let address = SocketAddr::from((host.address, PORT));
         let run = host
             .run_inside("origin")?
@@ -48,7 +58,7 @@ impl OriginServer {
         let origin = Self {
             host,
             name: address.to_string(),
-            _daemon: daemon,
+            daemon,
         };
         wait_for("the origin to answer", START_DEADLINE, || async {
             origin.sent().await.is_ok()

@@ -165,6 +165,63 @@ pub(super) async fn is_slow(world: &mut World) -> Result<String> {
     Ok(format!("two layers passed the slow disk in {took:.1?}"))
 }
 
+/// Two downloads pass such a disk, break off and resume. The origin has damaged the start of one.
+pub(super) async fn is_slow_for_resumption(world: &mut World) -> Result<String> {
+    let image = LabImage::build(&world.directory("image")?, "disk", &LARGE_LAYERS_BYTES)?;
+    let mut layers: Vec<&LabBlob> = image.blobs.iter().collect();
+    layers.sort_by_key(|blob| std::cmp::Reverse(blob.bytes));
+    let [damaged, intact, ..] = layers[..] else {
+        anyhow::bail!("layers are missing")
+    };
+    let flip_first_byte = || {
+        let mut bytes = std::fs::read(image.file(damaged))?;
+        bytes[0] ^= 1;
+        std::fs::write(image.file(damaged), bytes)
+    };
+    flip_first_byte()?;
+    let origin = OriginServer::start(world, &image).await?;
+    let hosts = [world.host("h1").await?];
+    let disk = LabDisk::mount(&world.directory("h1-agent/cache")?, DISK_BYTES).await?;
+    let small_buffer = json!({"cache": {"write_buffer": "32MiB"}});
+    let cluster = LabCluster::on(world, &hosts, origin.route(), &small_buffer).await?;
+    let agent = &cluster.agents[0];
+    disk.limit_dirty(DIRTY_BYTES)?;
+    disk.limit(SLOW_RATE)?;
+    let files = world.directory("pulled")?;
+    let file = |layer: &LabBlob| files.join(&layer.digest);
+    for layer in [damaged, intact] {
+        let script = format!("curl -s \"$0\" | head -c {} > \"$1\"", layer.bytes / 4 * 3);
+        let start = agent
+            .host
+            .run("sh")
+            .args(["-c", &script, &agent.mirrored_url(&layer.digest)]);
+        start
+            .arg(file(layer))
+            .within(PULL_DEADLINE)
+            .output()
+            .await?;
+    }
+    flip_first_byte()?;
+    let _origin = origin.reload(world, &image).await?;
+    let resume = async |layer: &LabBlob| {
+        let curl = agent.curl_mirrored(&layer.digest, &file(layer));
+        curl.args(["--continue-at", "-"])
+            .within(PULL_DEADLINE)
+            .output()
+            .await
+    };
+    resume(intact).await?;
+    intact.verify(&file(intact))?;
+    for _ in 0..2 {
+        ensure!(
+            resume(damaged).await.is_err(),
+            "a download with a damaged start has succeeded"
+        );
+    }
+    disk.limit(0)?;
+    Ok("only the intact download was completed".to_owned())
+}
+
 /// All nodes have such disks, and one has two clients.
 pub(super) async fn herd_is_slow(world: &mut World) -> Result<String> {
     let image = LabImage::build(&world.directory("image")?, "disk", &[HERD_LAYER_BYTES])?;

@@ -576,6 +576,17 @@ impl RangeReader {
     }
 }
 
+impl Drop for RangeReader {
+    fn drop(&mut self) {
+        let is_client = matches!(self.consumer, Consumer::Client(_));
+        let is_midway = self.delivered_bytes > 0 && !self.rest().is_empty();
+        if is_client && is_midway && self.checksum.is_some() {
+            let reads = &self.pulls.reads;
+            reads.record_unverified_start(self.read.task(), self.delivered());
+        }
+    }
+}
+
 /// Returns the stream if it opens within `time_limit`. An error of `opening` is dropped, because
 /// the client gets the earlier error, which has interrupted its read.
 async fn open_within(

@@ -14,15 +14,16 @@ use futures_util::{FutureExt as _, StreamExt as _, TryFutureExt as _, TryStreamE
 use super::clients::PullClient;
 use super::error::PullError;
 use super::forms::{PlannedRange, RequestedBlob};
-use super::integrity::wrong_bytes;
+use super::integrity::wrong_bytes::{self, CorruptionEvidence};
 use super::migration;
-use super::plan::{Check, Form};
+use super::plan::{Check, Form, RangeRead, Resumption};
 use super::pull_reader::PullReader;
 use super::pulls::Pulls;
 use super::range_reader::{Consumer, RangeReader};
+use super::remainder;
 use super::request::{BlobRequest, BlobStream};
 use super::running::{self, Demand, PULLS_MAX};
-use super::task_read::TaskRead;
+use super::task_read::{Delivered, TaskRead};
 use super::whole_download;
 use super::withhold::withhold_end;
 
@@ -41,6 +42,9 @@ pub async fn open(pulls: Arc<Pulls>, request: BlobRequest) -> Result<BlobStream,
         return Err(PullError::declined("it is too long"));
     }
     let blob = RequestedBlob::new(pulls, request);
+    if let Some(earlier) = unverified_start(&blob) {
+        return open_after_unverified_start(blob, earlier).boxed().await;
+    }
     migration::adopt_excerpt(&blob).await;
     let mut ranges = match plan_ranges(&blob).await {
         Ok(ranges) => ranges,
@@ -55,18 +59,45 @@ pub async fn open(pulls: Arc<Pulls>, request: BlobRequest) -> Result<BlobStream,
         return open_several(&blob, ranges).boxed().await;
     }
     let range = ranges.remove(0);
-    // The range may be the rest of a truncated blob, which the cache has stopped storing because
-    // its disk was too slow. The client's first bytes then came from that discarded copy. If a
-    // newly fetched copy matched the digest, that would say nothing about those bytes. So a client
-    // that might append this range to its earlier bytes without verifying the result (`may_resume`)
-    // is left to the upstream. So is any other client, unless the plan reads the range from the
-    // blob's parts, which need less cache space at a time than the whole blob.
+    // Without its parts, the rest of a blob that the disk was too slow for would be stored whole.
+    // A client that verifies nothing would also wait for the whole blob's check.
     if range.known.is_rest_of_truncated_blob
         && (range.read.intent.may_resume || range.form != Form::Parts)
     {
         return Err(PullError::declined("the cache's disk was too slow"));
     }
     open_checked(range).boxed().await
+}
+
+/// Returns what the client may have got of a stream-only blob, if it resumes that download. The
+/// cache has dropped those bytes, so the digest of a new copy would say nothing about them.
+fn unverified_start(blob: &RequestedBlob) -> Option<Delivered> {
+    let RequestedBlob { pulls, request } = blob;
+    let read = RangeRead::new(request, request.range.clone());
+    let resumption = read.resumption(blob.built_in_limits())?;
+    let earlier = pulls.reads.unverified_start(request.task)?;
+    let is_resumed = resumption != Resumption::ShortFinal && read.range.start <= earlier.length;
+    (read.has_digest && is_resumed).then_some(earlier)
+}
+
+async fn open_after_unverified_start(
+    blob: RequestedBlob,
+    earlier: Delivered,
+) -> Result<BlobStream, PullError> {
+    let bytes = remainder::resumed_at_upstream(&blob.pulls, &blob.request, earlier).await?;
+    // The client keeps the bytes of an aborted response, and may resume again on any node.
+    let report = move |error| {
+        let RequestedBlob { pulls, request } = blob.clone();
+        async move {
+            if matches!(error, PullError::UnsafeResume | PullError::Poisoned) {
+                let evidence = CorruptionEvidence::wrong_bytes_sent_up_to(request.length);
+                wrong_bytes::report_wrong_bytes(&pulls, request.task, evidence).await;
+                pulls.reads.forget_unverified_start(request.task);
+            }
+            Err(error)
+        }
+    };
+    Ok(bytes.or_else(report).boxed())
 }
 
 /// Plans all ranges of a request. Fails if the upstream must serve any of them.

@@ -24,6 +24,7 @@ use super::error::PullError;
 use super::request::ClientIdentity;
 use super::segments::upstream_reads::UpstreamReads;
 use super::split_tasks::SplitTasks;
+use super::task_read::Delivered;
 
 /// The number of tasks whose reads and searches ([`CachedSearch`]) are remembered. The least
 /// recently used task is forgotten.
@@ -70,6 +71,8 @@ struct RecentReads {
     /// The number of ranges in `scan`.
     scan_reads: u32,
     was_stream_only: bool,
+    /// What the last client that has left a stream-only blob before its end has got of it.
+    unverified_start: Option<Delivered>,
     /// Runs for as long as a client waits for it.
     whole_download: Option<WeakShared<WholeDownload>>,
     whole_download_ended_at: Option<Instant>,
@@ -163,6 +166,24 @@ impl Reads {
 
     pub(super) fn record_stream_only(&self, task: TaskId) {
         self.with_recent(task, |reads| reads.was_stream_only = true);
+    }
+
+    /// Records that a client has left a blob before its end. Only a stream-only blob needs that
+    /// record, because the cache has no copy of what the client has got.
+    pub(super) fn record_unverified_start(&self, task: TaskId, delivered: Delivered) {
+        if let Some(reads) = self.recent.lock().peek_mut(&task)
+            && reads.was_stream_only
+        {
+            reads.unverified_start = Some(delivered);
+        }
+    }
+
+    pub(super) fn unverified_start(&self, task: TaskId) -> Option<Delivered> {
+        self.with_recent(task, |reads| reads.unverified_start)
+    }
+
+    pub(super) fn forget_unverified_start(&self, task: TaskId) {
+        self.with_recent(task, |reads| reads.unverified_start = None);
     }
 
     /// Returns the running download of a whole blob, or else the one that `start` returns.

@@ -21,7 +21,7 @@ use super::download_stats::Download;
 use super::error::PullError;
 use super::open::{find_or_pull, find_or_pull_from_peers};
 use super::pulls::Pulls;
-use super::request::BlobStream;
+use super::request::{BlobRequest, BlobStream};
 use super::task_read::{Delivered, TaskRead};
 use super::uncached;
 use super::withhold::withhold_end;
@@ -83,6 +83,30 @@ pub(super) async fn from_upstream(
     };
     let is_verified = false;
     open(pulls, read, delivered, is_verified, open_at_upstream).await
+}
+
+/// Opens a resumed download at its upstream. `earlier` is what an earlier response has sent, which
+/// may be more than the client has kept.
+pub(super) async fn resumed_at_upstream(
+    pulls: &Arc<Pulls>,
+    request: &BlobRequest,
+    earlier: Delivered,
+) -> Result<BlobStream, PullError> {
+    let download = Download::new(&pulls.context.limits);
+    let whole = BlobRequest {
+        range: 0..request.length,
+        ..request.clone()
+    };
+    let whole_blob = uncached::open(pulls, &whole, download.clone()).await?;
+    let kept = Delivered {
+        length: request.range.start,
+        checksum: None,
+    };
+    let second_read = skip_delivered(compare_start(whole_blob, earlier), kept);
+    let bytes = compare_at_end(uncached::open(pulls, request, download).await?, second_read);
+    let length = request.range.end - request.range.start;
+    let withheld_bytes = pulls.built_in_limits().withheld_bytes;
+    Ok(withhold_end(bytes, Some(length), withheld_bytes))
 }
 
 /// Opens the bytes of `read` that have not been delivered, through `open_at_supplier`.
@@ -151,30 +175,44 @@ fn compare_at_end(bytes: BlobStream, second_read: BlobStream) -> BlobStream {
     chunks.boxed()
 }
 
-/// Drops the first `delivered.length` bytes, and fails if they differ from those that the client
-/// has received. They are compared only if `delivered` has a checksum, which is computed only for
-/// the read of a whole, unverified blob.
-fn skip_delivered(mut bytes: BlobStream, delivered: Delivered) -> BlobStream {
+/// Drops the first `delivered.length` bytes, after [`compare_start`] has checked them.
+fn skip_delivered(bytes: BlobStream, delivered: Delivered) -> BlobStream {
+    let mut bytes = compare_start(bytes, delivered);
     let rest = async move {
-        let mut checksum = crc32fast::Hasher::new();
         let mut bytes_to_skip = delivered.length;
         let mut chunk = Bytes::new();
         while bytes_to_skip > 0 {
             chunk = bytes.try_next().await?.ok_or(PullError::UnsafeResume)?;
             let skipped = chunk.split_to(bytes_to_skip.min(chunk.len() as u64) as usize);
-            checksum.update(&skipped);
             bytes_to_skip -= skipped.len() as u64;
         }
-        if delivered
-            .checksum
-            .is_some_and(|expected| expected != checksum.finalize())
-        {
-            return Err(PullError::UnsafeResume);
-        }
         let rest_of_chunk = (!chunk.is_empty()).then_some(Ok(chunk));
-        Ok(stream::iter(rest_of_chunk).chain(bytes))
+        Ok::<_, PullError>(stream::iter(rest_of_chunk).chain(bytes))
     };
     stream::once(rest).try_flatten().boxed()
+}
+
+/// Returns a stream of `bytes`, which fails if they begin otherwise than those that the client has
+/// received. They are compared only if `delivered` has a checksum, which is computed only for the
+/// read of a whole, unverified blob.
+fn compare_start(bytes: BlobStream, delivered: Delivered) -> BlobStream {
+    let Some(expected) = delivered.checksum else {
+        return bytes;
+    };
+    let mut checksum = crc32fast::Hasher::new();
+    let mut bytes_left = delivered.length;
+    let compare = move |chunk: Bytes| {
+        let compared = bytes_left.min(chunk.len() as u64);
+        checksum.update(&chunk[..compared as usize]);
+        bytes_left -= compared;
+        let differs = bytes_left == 0 && checksum.clone().finalize() != expected;
+        ready(if differs {
+            Err(PullError::UnsafeResume)
+        } else {
+            Ok(chunk)
+        })
+    };
+    bytes.and_then(compare).boxed()
 }
 
 #[cfg(test)]
