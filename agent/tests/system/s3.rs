@@ -43,6 +43,8 @@ struct Bucket {
     has_checksums: bool,
     /// Whether the object is overwritten after each request for its first byte.
     is_restless: bool,
+    /// Whether it sends zeros in place of the object.
+    damages: bool,
     /// The store's clock, in seconds after the date of all signatures.
     seconds: u64,
     /// The bytes of content that the store has begun to send.
@@ -108,7 +110,10 @@ impl Bucket {
         if seen.method == "GET" {
             self.sent += seen.range().map_or(OBJECT_BYTES, |it| it.len() as u64);
         }
-        let content = content(self.version);
+        let mut content = content(self.version);
+        if self.damages {
+            content = vec![0; content.len()].into();
+        }
         self.version += u64::from(self.is_restless && seen.header("range") == Some("bytes=0-0"));
         serve(seen, &content, &headers)
     }
@@ -485,4 +490,15 @@ async fn an_overwrite_does_not_abort_an_object_that_boto3_reads_uncut() {
     scene.bucket.lock().unwrap().is_restless = true;
     let read = ann.get(&[("user-agent", "Boto3/1")]).await;
     assert!(read == (200, content(1)), "{}", scene.stage.logs());
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_object_that_the_store_has_sent_damaged_reaches_no_later_client() {
+    let scene = Scene::start(2).await;
+    scene.bucket.lock().unwrap().damages = true;
+    assert!(scene.client(0, "ann").get(&[]).await.1 != content(0));
+    scene.bucket.lock().unwrap().damages = false;
+    for at in [1, 0] {
+        assert!(scene.client(at, "bob").get(&[]).await == (200, content(0)));
+    }
 }

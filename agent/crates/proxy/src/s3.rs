@@ -57,6 +57,7 @@ use crate::background::BackgroundTasks;
 use crate::body::{self, ResponseBody};
 use crate::client_request::{CONDITIONAL_HEADERS, ClientRequest};
 use crate::documents;
+use crate::file::ends::{self, Comparison};
 use crate::file::if_match_holds;
 use crate::open::{self, SWARM_FILE_BYTES_MIN};
 use crate::outcome::{Failure, Outcome, Refusal, Reply, ServedFrom};
@@ -545,10 +546,21 @@ impl S3Request<'_> {
     ) -> Outcome {
         let client_request = self.client_request;
         let whole_object = None;
-        let task = object.task(client_request.url(), whole_object);
+        let mut task = object.task(client_request.url(), whole_object);
         let length = object.length;
         let mut upstream_request = client_request.upstream_request.clone();
         upstream_request.version = Some(FileVersion::ETag(object.etag));
+        // Without a checksum, only the ends can show that the cached copy has arrived damaged.
+        if !client_request.has_any_header(&[RANGE]) {
+            let is_download = true;
+            let compared =
+                ends::compare(self.services, &upstream_request, task, length, is_download);
+            match Box::pin(compared).await {
+                Comparison::NothingCached => {}
+                Comparison::Current(current) => task = current,
+                Comparison::Failed => return self.bypass(MissReason::Unusual).await,
+            }
+        }
         let must_not_abort = (SWARM_FILE_BYTES_MIN..=SINGLE_REQUEST_BYTES_MAX).contains(&length)
             && !client_request.has_any_header(&[RANGE])
             && client_request.quirks.has(Quirk::AppendsOnRetry);
