@@ -125,6 +125,14 @@ pub(crate) enum Ranges {
 }
 
 impl Ranges {
+    pub(crate) fn has_first_byte(&self) -> bool {
+        match self {
+            Self::Listed(ranges) => ranges.iter().any(|it| it.start == 0),
+            Self::Suffix(_) => false,
+            Self::From(start) => *start == 0,
+        }
+    }
+
     /// Returns the length that content must have for them.
     pub(crate) fn end(&self) -> usize {
         match self {

@@ -50,7 +50,6 @@ use darter_tracker::Digest;
 use darter_upstream::{Credentials, Upstream, UpstreamRequest};
 use futures_util::future::join_all;
 use http::HeaderMap;
-use http::header::RANGE;
 use tokio::time::{Instant, sleep};
 
 use self::access_cache::AccessCache;
@@ -67,6 +66,7 @@ pub(crate) use self::outage::{OutageGrants, StaleAccess, StaleTerms};
 pub(crate) use self::principal::{IdentityProof, OutageIdentity, Principal};
 use self::query::AccessQuery;
 pub(crate) use self::query::{AccessResult, Repository, RepositoryItem};
+use crate::range::continues_download;
 
 /// How long an access check may take, before the client's own request is forwarded instead. Some
 /// pull-through caches, such as Nexus, fetch the whole layer before they answer even a HEAD. The
@@ -172,8 +172,8 @@ impl Authorizer {
     }
 
     /// Like [`Self::check`], but the registry decides anew unless it has just refused the client.
-    /// The exception is a range of a blob that the registry has granted this client within a
-    /// minute, because a lazy pull reads thousands of them.
+    /// The exception is a further range of a blob that the registry has granted this client within
+    /// a minute, because a lazy pull reads thousands of them.
     pub(crate) async fn confirm(
         &self,
         request: &UpstreamRequest,
@@ -186,11 +186,14 @@ impl Authorizer {
             needs_get: true,
             ..query.clone()
         };
-        let continues_read = !item.is_manifest && request.headers.contains_key(RANGE);
+        let continues_read =
+            |length| !item.is_manifest && continues_download(&request.headers, length);
         let cached = |query| self.cache().access_result(query, Instant::now());
         let listed_length = match (cached(&query), cached(&checked_query)) {
             (Some(refusal @ AccessResult::Refused(_)), _) => return refusal,
-            (_, Some(grant)) if continues_read => return grant,
+            (_, Some(grant @ AccessResult::Granted { length, .. })) if continues_read(length) => {
+                return grant;
+            }
             (Some(AccessResult::Granted { length, .. }), _) if !item.is_manifest => Some(length),
             _ => None,
         };

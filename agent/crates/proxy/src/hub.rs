@@ -58,7 +58,7 @@ use darter_tracker::Digest;
 use darter_upstream::{UpstreamRequest, UpstreamRequestBody, content_range};
 use futures_util::TryStreamExt as _;
 use futures_util::future::BoxFuture;
-use http::header::{CONTENT_TYPE, RANGE};
+use http::header::CONTENT_TYPE;
 use http::{HeaderMap, HeaderValue, Method, Response, StatusCode};
 use tokio::time::timeout;
 
@@ -142,7 +142,7 @@ impl Adapter for HubRequest<'_> {
             }
             let cached = self
                 .grants
-                .get(client_request.url(), &client_request.upstream_request);
+                .get_for_download(&client_request.upstream_request);
             let known = match cached {
                 _ if client_request.needs_revalidation() => None,
                 Some(file) if client_request.is_get() => Some(file),
@@ -181,10 +181,8 @@ impl Adapter for HubRequest<'_> {
             if !client_request.is_get() {
                 return Ok(Reply::head(file.headers, file.length).into());
             }
-            if !client_request.headers().contains_key(RANGE) {
-                self.grants.use_up(&client_request.upstream_request, &file);
-                self.use_up_in_commit(&file);
-            }
+            self.grants.use_up(&client_request.upstream_request, &file);
+            self.use_up_in_commit(&file);
             if file.length < SWARM_FILE_BYTES_MIN || file.digest.is_none() {
                 return Ok(self.serve_and_save_file(client_request, file).await?.into());
             }

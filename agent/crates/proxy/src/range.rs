@@ -16,7 +16,7 @@
 use std::ops::Range;
 
 use darter_upstream::parse_decimal;
-use http::header::{ACCEPT_RANGES, CONTENT_LENGTH, CONTENT_RANGE, CONTENT_TYPE, RANGE};
+use http::header::{ACCEPT_RANGES, CONTENT_LENGTH, CONTENT_RANGE, CONTENT_TYPE, IF_RANGE, RANGE};
 use http::{HeaderMap, HeaderValue, Response, StatusCode};
 
 /// Maximum number of ranges per request. containerd's lazy-pulling snapshotters request all the
@@ -82,6 +82,20 @@ pub(crate) fn parse_range_header(headers: &HeaderMap) -> RangeRequest {
         (Some(value), None) => value.to_str().map_or(RangeRequest::Invalid, parse),
         (Some(_), Some(_)) => RangeRequest::Unsupported,
     }
+}
+
+/// Returns whether a request can only be a further range of a download of `length` bytes, because
+/// its response cannot have the first byte.
+pub(crate) fn continues_download(headers: &HeaderMap, length: u64) -> bool {
+    let ranges = match parse_range_header(headers) {
+        // An `If-Range` that does not match selects the whole content.
+        _ if headers.contains_key(IF_RANGE) => None,
+        RangeRequest::One(spec) => resolve(&[spec], length),
+        RangeRequest::Several(specs) => resolve(&specs, length),
+        _ => None,
+    };
+    let starts = ranges.into_iter().flatten().map(|range| range.start);
+    starts.min().is_some_and(|start| start > 0)
 }
 
 /// Parses a `Range` header.

@@ -85,7 +85,11 @@ pub(super) fn opted_grant_age(trial: &Trial<'_>) -> Duration {
 fn continues_read(trial: &Trial<'_>) -> bool {
     let talk = trial.talk;
     matches!(talk.wish, Wish::Blob(_))
-        && talk.twists.range.is_some()
+        && talk
+            .twists
+            .range
+            .as_ref()
+            .is_some_and(|it| !it.has_first_byte())
         && trial.history.all_lessons().any(|it| {
             (it.talk.node, it.talk.user, it.talk.project) == (talk.node, talk.user, talk.project)
                 && it.received.is_superset(&trial.sightings.contents)

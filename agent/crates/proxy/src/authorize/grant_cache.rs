@@ -46,6 +46,10 @@ impl<K: Hash + Eq + Clone, V> GrantCache<K, V> {
         self.0.peek(key)
     }
 
+    pub(crate) fn value_mut(&mut self, key: &K) -> Option<&mut V> {
+        self.0.peek_mut(key).map(|entry| &mut entry.value)
+    }
+
     pub(crate) fn insert(&mut self, key: K, entry: CachedCheck<V>) {
         self.0.put(key, entry);
     }

@@ -15,6 +15,7 @@ use super::outage::HubFacts;
 use super::resource::{ALL_FILES_CLASS, HubItem};
 use super::tree::FIRST_PAGE_QUERY;
 use super::{API_TIMEOUT, HubRequest, file_url};
+use crate::range::continues_download;
 
 impl HubRequest<'_> {
     /// Call this when the hub has let the client read `file`.
@@ -52,9 +53,6 @@ impl HubRequest<'_> {
             .grants
             .commits
             .get(&self.commit_key(hub_facts, commit))?;
-        if lock(&grant.downloaded_paths).contains(path) {
-            return None;
-        }
         // Without a listing, no file may cost a search among the members.
         let first_page = HubItem::ROOT_LISTING.subject(FIRST_PAGE_QUERY, commit);
         hub_facts.local_fact(&first_page).value()?;
@@ -65,6 +63,10 @@ impl HubRequest<'_> {
         let listing = timeout(API_TIMEOUT, grant.listing.get_or_try_init(read_listing));
         let listed = listing.await.ok()?.ok()?.get(path)?;
         let mut file = listed.describe(self.client_request.url(), commit)?;
+        let continues = continues_download(self.client_request.headers(), file.length);
+        if !continues && lock(&grant.downloaded_paths).contains(path) {
+            return None;
+        }
         file.is_granted = true;
         file.redirects_to_storage = grant.redirects_to_storage && file.digest.is_some();
         let is_verifiable = file.digest.is_some() || GitHash::of(&file).is_some();

@@ -1,7 +1,8 @@
 //! Caches the hub's description of a file at a commit, per client. The description is what the
 //! hub's response to a HEAD says about the file. The hub may describe a file to a client that it
 //! would not let download it, so a description is the client's grant only if `HubFile::is_granted`
-//! is true. The GET after a HEAD then needs no second check with the hub, and nor do ranges.
+//! is true. The GET after a HEAD then needs no second check with the hub, and nor do the further
+//! ranges of that download.
 //!
 //! This module also limits the background work that prepares commits for an outage.
 
@@ -14,6 +15,7 @@ use darter_common::lock::lock;
 use darter_common::sizes::{BuiltInLimits, LIMIT_REACHED_LOG_TARGET};
 use darter_upstream::{Auth, CredentialHash, UpstreamRequest};
 use http::Uri;
+use http::header::RANGE;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
@@ -24,6 +26,7 @@ use super::prepare::OutagePreparation;
 use crate::authorize::GRANT_TTL;
 use crate::authorize::grant_cache::{CachedCheck, GrantCache};
 use crate::background::BackgroundTasks;
+use crate::range::continues_download;
 
 /// The number of commits that are *prepared* at once. To prepare a commit is to save the listing of
 /// its files and the hub's description of the commit, for an outage (see `prepare`). A commit
@@ -40,7 +43,7 @@ const LISTINGS_IN_MEMORY_MAX: usize = 8;
 /// The cached descriptions of files, and the limits on saving and reading the listings of commits.
 pub(crate) struct HubGrants {
     /// Files by their URL and the client's credentials.
-    files: Mutex<GrantCache<(Uri, CredentialHash), HubFile>>,
+    files: Mutex<GrantCache<(Uri, CredentialHash), DescribedFile>>,
     pub(super) commits: CommitGrants,
     /// The preparations that have started within the last `PREPARATION_INTERVAL`, by repository,
     /// commit and credentials.
@@ -49,6 +52,12 @@ pub(crate) struct HubGrants {
     /// Each permit allows one saved listing in memory. No permit is held while the agent waits for
     /// a client, so a slow client cannot block the others.
     pub(super) listing_permits: Semaphore,
+}
+
+struct DescribedFile {
+    file: HubFile,
+    /// Whether a download has used the description. Another download then needs a new one.
+    has_download_begun: bool,
 }
 
 impl HubGrants {
@@ -65,17 +74,18 @@ impl HubGrants {
         }
     }
 
-    /// Returns the description of the file at `url` that is cached for the credentials of
-    /// `request`, unless it has expired. A `url` with a branch or a tag finds nothing, because
-    /// descriptions are cached only under URLs that name a commit.
-    pub(super) fn get(&self, url: &Uri, request: &UpstreamRequest) -> Option<HubFile> {
-        let key = (url.clone(), request.credential_hash());
+    /// Returns the description that is cached for the URL and credentials of `request`, unless it
+    /// has expired or the request would begin a second download with it. A URL with a branch or a
+    /// tag finds nothing, because descriptions are cached only under URLs that name a commit.
+    pub(super) fn get_for_download(&self, request: &UpstreamRequest) -> Option<HubFile> {
+        let key = (request.url.clone(), request.credential_hash());
         let mut grants = lock(&self.files);
-        Some(grants.get(&key, Instant::now())?.value.clone())
+        let described = &grants.get(&key, Instant::now())?.value;
+        let continues = continues_download(&request.headers, described.file.length);
+        (continues || !described.has_download_begun).then(|| described.file.clone())
     }
 
-    /// Like `get`, but also returns a description that has expired. The caller must not treat it
-    /// as a grant.
+    /// Returns a description even if it has expired. The caller must not treat it as a grant.
     pub(super) fn get_even_if_expired(
         &self,
         url: &Uri,
@@ -83,7 +93,7 @@ impl HubGrants {
     ) -> Option<HubFile> {
         let key = (url.clone(), request.credential_hash());
         let mut grants = lock(&self.files);
-        Some(grants.get_even_if_expired(&key)?.value.clone())
+        Some(grants.get_even_if_expired(&key)?.value.file.clone())
     }
 
     /// Caches a file's description for the credentials of `request`. The key has the request's URL
@@ -95,7 +105,15 @@ impl HubGrants {
 
     /// Makes the client's next download of the file need a new check.
     pub(super) fn use_up(&self, request: &UpstreamRequest, file: &HubFile) {
-        self.insert_with_ttl(request, file, Duration::ZERO);
+        if !request.headers.contains_key(RANGE) {
+            return self.insert_with_ttl(request, file, Duration::ZERO);
+        }
+        let url = file_url::url_at_named_commit(&request.url, &file.headers);
+        let key = url.map(|url| (url, request.credential_hash()));
+        let mut grants = lock(&self.files);
+        if let Some(described) = key.and_then(|key| grants.value_mut(&key)) {
+            described.has_download_begun = true;
+        }
     }
 
     fn insert_with_ttl(&self, request: &UpstreamRequest, file: &HubFile, ttl: Duration) {
@@ -105,7 +123,10 @@ impl HubGrants {
         {
             let now = Instant::now();
             let entry = CachedCheck {
-                value: file.clone(),
+                value: DescribedFile {
+                    file: file.clone(),
+                    has_download_begun: false,
+                },
                 asked_at: now,
                 expires_at: now + ttl,
             };

@@ -49,7 +49,7 @@ async fn a_revoked_client_gets_nothing_after_a_minute() {
     revoked.store(true, Ordering::SeqCst);
     tokio::time::advance(MINUTE - Duration::from_secs(1)).await;
     assert_eq!(
-        get("Basic alice", Some("bytes=0-0")).await.0,
+        get("Basic alice", Some("bytes=1-1")).await.0,
         StatusCode::PARTIAL_CONTENT,
         "it was allowed to"
     );
@@ -74,6 +74,41 @@ async fn a_revoked_client_gets_nothing_after_a_minute() {
         get("Basic carol", None).await,
         (StatusCode::OK, blob_bytes().into())
     );
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_revoked_client_begins_no_new_download_with_a_range() {
+    bound_clock_jumps();
+    let if_range = ("if-range", "\"other\"");
+    for headers in [
+        &[("range", "bytes=0-")][..],
+        &[("range", "bytes=0-0")],
+        &[("range", "bytes=9-9,0-0")],
+        &[("range", "bytes=-9999")],
+        &[("range", "bytes=1-,1-")],
+        &[("range", "bytes=9-"), if_range],
+    ] {
+        let revoked = Arc::new(AtomicBool::new(false));
+        let ended = revoked.clone();
+        let registry = RecordingRegistry::start(None, move |seen| {
+            if ended.load(Ordering::SeqCst) {
+                return ScriptedReply::Say(reply(403, &[], b""));
+            }
+            serve(seen, &blob_bytes(), &[BLOB_DIGEST])
+        })
+        .await;
+        let mut setup = ProxySetup::of(&registry);
+        setup.granted = false;
+        let proxy = setup.start().await;
+        let login = [("authorization", "Basic alice")];
+        assert_eq!(
+            proxy.get(&blob_path(), &login).await.0.status,
+            StatusCode::OK
+        );
+        revoked.store(true, Ordering::SeqCst);
+        let (head, _) = proxy.get(&blob_path(), &[&login, headers].concat()).await;
+        assert_eq!(head.status, StatusCode::FORBIDDEN, "{headers:?}");
+    }
 }
 
 #[tokio::test(start_paused = true)]
