@@ -10,6 +10,7 @@ use netlink_packet_sock_diag::SockDiagMessage;
 use netlink_packet_sock_diag::constants::{AF_INET, AF_INET6, IPPROTO_TCP, TCP_LISTEN};
 use netlink_packet_sock_diag::inet::{ExtensionFlags, InetRequest, SocketId, StateFlags};
 use procfs::net::TcpNetEntry;
+use procfs::process::{FDTarget, all_processes};
 use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, netlink};
 
 /// The cookie that matches any socket (`INET_DIAG_NOCOOKIE`).
@@ -49,6 +50,19 @@ impl TcpSocket {
     #[must_use]
     pub fn owner(&self) -> Option<u32> {
         (self.inode != 0).then_some(self.user_id)
+    }
+
+    /// Returns whether a process of this user has the socket open, among those that `/proc` shows.
+    /// Blocking.
+    #[must_use]
+    pub fn is_open_in_this_pid_namespace(&self) -> bool {
+        let processes = all_processes().into_iter().flatten().flatten();
+        let mut descriptors = processes
+            .flat_map(|process| process.fd())
+            .flatten()
+            .flatten();
+        descriptors
+            .any(|open| matches!(open.target, FDTarget::Socket(inode) if inode == self.inode))
     }
 
     fn connects(&self, local: SocketAddr, remote: SocketAddr) -> bool {

@@ -1,7 +1,9 @@
 //! Clients other than root and the agent's user get nothing by the agent's credentials.
 
+use std::fs::File;
 use std::net::SocketAddr;
-use std::os::unix::fs::{PermissionsExt as _, fchown};
+use std::os::unix::fs::{PermissionsExt as _, chown, fchown};
+use std::process::Stdio;
 
 use darter_testing::{ScriptedReply, ScriptedServer, SeenRequest, reply};
 use serde_json::json;
@@ -9,7 +11,8 @@ use tokio::io::copy_bidirectional;
 use tokio::net::{TcpListener, TcpSocket};
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::stage::{KIB, Stage, StagePlan, private};
+use crate::input::write;
+use crate::stage::{KIB, Stage, StagePlan, command, is_ready, private, program};
 use crate::wire::{self, RequestPath};
 
 /// The client of a gateway is a stranger, whichever user the gateway runs as.
@@ -109,4 +112,62 @@ async fn a_stranger_gets_neither_the_proxy_login_nor_the_admin_port() {
 
     assert_eq!(wire::get(&way, &url, &[]).await.status, 200);
     assert!(company.seen()[0].header("proxy-authorization").is_some());
+}
+
+/// Builds `darter` as [`OTHER_USER`], behind a `wrapper` that chooses its namespaces.
+fn darter_of_other_user(wrapper: &[&str]) -> tokio::process::Command {
+    let mut darter = command(wrapper[0]);
+    darter.args(&wrapper[1..]);
+    darter.args(["setpriv", "--clear-groups", "--pdeathsig=KILL"]);
+    darter.args(["--reuid", "--regid"].map(|flag| format!("{flag}={OTHER_USER}")));
+    // That user may be unable to enter the program's directory.
+    darter.arg("/proc/self/fd/0");
+    darter.stdin(File::open(program()).unwrap());
+    darter
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_agents_user_id_counts_only_within_its_container() {
+    // Only root can become another user.
+    if !rustix::process::geteuid().is_root() {
+        return;
+    }
+    let mut stage = Stage::start(StagePlan {
+        agents: 1,
+        layers: vec![KIB],
+        ..StagePlan::default()
+    })
+    .await;
+    stage.stop(0).await;
+    let addresses = stage.agent(0).addresses();
+    let home = tempfile::tempdir().unwrap();
+    chown(&home, Some(OTHER_USER), None).unwrap();
+    let config_file = home.path().join("config.yaml");
+    let config = json!({
+        "proxy": {"listen": addresses.proxy},
+        "admin": {"listen": addresses.admin},
+        "cache": {"dir": home.path().join("cache")},
+    });
+    write(&config_file, &config.to_string(), 0o644);
+    let mut agent = darter_of_other_user(&["unshare", "--pid", "--mount-proc", "--kill-child"]);
+    let container = agent
+        .args(["agent", "--config"])
+        .arg(config_file)
+        .stderr(Stdio::null())
+        .spawn()
+        .unwrap();
+    is_ready(stage.agent(0)).await;
+
+    let namespace = format!(
+        "--pid=/proc/{}/ns/pid_for_children",
+        container.id().unwrap()
+    );
+    let like_kubectl_exec = ["nsenter", &namespace];
+    let like_another_pod = ["unshare", "--pid", "--fork"];
+    for (wrapper, is_admitted) in [(&like_kubectl_exec[..], true), (&like_another_pod, false)] {
+        let mut client = darter_of_other_user(wrapper);
+        client.args(["tasks", "--admin", &addresses.admin.to_string()]);
+        let output = client.output().await.unwrap();
+        assert_eq!(output.status.success(), is_admitted, "{output:?}");
+    }
 }

@@ -14,7 +14,7 @@ const ROOT_USER_ID: u32 = 0;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Caller {
     /// Root, which container runtimes run as, or the agent's user, or a member of the agent's
-    /// group.
+    /// group. In another container, the agent's user ID is another user.
     Privileged,
     /// Another user, another host, or a client whose socket the kernel does not show.
     Stranger,
@@ -23,11 +23,10 @@ pub enum Caller {
 impl Caller {
     /// Asks the kernel about the other end of an accepted connection.
     pub async fn of(stream: &TcpStream) -> Self {
-        let is_privileged = match user_id_of_client(stream).await {
+        let is_privileged = match socket_of_client(stream).await {
             None => false,
-            Some(ROOT_USER_ID) => true,
-            Some(user_id) if user_id == uzers::get_effective_uid() => true,
-            Some(user_id) => spawn_blocking(move || is_in_agents_group(user_id))
+            Some(socket) if socket.owner() == Some(ROOT_USER_ID) => true,
+            Some(socket) => spawn_blocking(move || is_of_agents_user_or_group(socket))
                 .await
                 .unwrap_or(false),
         };
@@ -39,7 +38,7 @@ impl Caller {
     }
 }
 
-async fn user_id_of_client(stream: &TcpStream) -> Option<u32> {
+async fn socket_of_client(stream: &TcpStream) -> Option<TcpSocket> {
     let client = stream.peer_addr().ok()?;
     let agent = stream.local_addr().ok()?;
     if !is_loopback(client.ip()) && client.ip() != agent.ip() {
@@ -54,16 +53,23 @@ async fn user_id_of_client(stream: &TcpStream) -> Option<u32> {
     };
     // After a reset this fails, and another user's connection may have taken the client's port.
     stream.peer_addr().ok()?;
-    socket.owner()
+    Some(socket)
 }
 
 /// The kernel names only a socket's user, so the group comes from the user database. Blocking.
-fn is_in_agents_group(user_id: u32) -> bool {
-    let group_id = uzers::get_effective_gid();
-    let Some(user) = uzers::get_user_by_uid(user_id) else {
+fn is_of_agents_user_or_group(socket: TcpSocket) -> bool {
+    let Some(user_id) = socket.owner() else {
         return false;
     };
-    user.primary_group_id() == group_id
+    let is_agents_user = user_id == uzers::get_effective_uid();
+    let Some(user) = uzers::get_user_by_uid(user_id) else {
+        // A number without an account names nobody: unrelated images run as 65532 too. So it counts
+        // only within the agent's container.
+        return is_agents_user && socket.is_open_in_this_pid_namespace();
+    };
+    let group_id = uzers::get_effective_gid();
+    is_agents_user
+        || user.primary_group_id() == group_id
         || uzers::get_group_by_gid(group_id)
             .is_some_and(|group| group.members().iter().any(|name| name == user.name()))
 }
