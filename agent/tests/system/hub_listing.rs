@@ -197,6 +197,57 @@ async fn one_download_covers_folders_absent_files_refs_and_ranges_for_its_login(
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_revoked_login_begins_no_second_download_with_a_range() {
+    // The hub itself, or its listing, describes the file.
+    for earlier_files in [&[][..], &["a/rows.csv"]] {
+        let mut it = ListingStage::start(ListingHub::default()).await;
+        it.login = Some((OWNER.0, "Bearer guest"));
+        if !earlier_files.is_empty() {
+            it.load(earlier_files, "/revision/").await;
+        }
+        let weights = file(&FakeHub::commit(0), WEIGHTS);
+        let status = async |range| it.get(0, &weights, &[("range", range)]).await.0;
+        assert_eq!(status("bytes=0-").await, 206);
+        it.hub.lock().unwrap().is_private = true;
+        assert_eq!(status("bytes=100-199").await, 206, "a further range");
+        assert_eq!(status("bytes=0-").await, 401);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_branch_is_not_stale_while_the_hub_responds_to_another_node() {
+    let mut stage = Stage::start(StagePlan::default()).await;
+    let mut hubs = Vec::new();
+    // The two servers are the hub as each node sees it, through its proxy.
+    for at in 0..2 {
+        let hub = Arc::new(Mutex::new(ListingHub::default()));
+        hub.lock().unwrap().push(0);
+        let shared = hub.clone();
+        let answer = move |seen: &SeenRequest| {
+            let mut seen = seen.clone();
+            seen.path = seen.path.replace("http://hub.invalid", "");
+            ScriptedReply::Say(said(&seen, shared.lock().unwrap().answer(&seen)))
+        };
+        let proxy = stage.origin(answer).await;
+        let configure = |config: &mut Value| {
+            config["endpoints"] = json!({"hf": "http://hub.invalid"});
+        };
+        stage
+            .restart(at, &[("http_proxy", &proxy.url(""))], configure)
+            .await;
+        hubs.push((hub, proxy));
+    }
+    stage.ready().await;
+    let card = format!("/hf{}", file("main", CARD));
+    let status = async || wire::get(&stage.mirror(0), &card, &[]).await.status;
+    assert_eq!(status().await, 200);
+    hubs[0].0.lock().unwrap().is_down = true;
+    assert_eq!(status().await, 504);
+    hubs[1].0.lock().unwrap().is_down = true;
+    wait::until("the outage is covered", async || status().await == 200).await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_new_commit_has_only_the_unchanged_files_of_the_old_one() {
     let it = ListingStage::start(ListingHub::default()).await;
     it.call("/refs").await;

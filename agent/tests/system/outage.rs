@@ -251,25 +251,64 @@ async fn troubled_registry(
     (server.await, trouble)
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_limit_on_one_node_opens_nothing_beyond_seen() {
+/// Starts two nodes, each with a proxy of its own that acts as the registry.
+async fn nodes_with_own_views(policy: &str) -> (Stage, [(ScriptedServer, Arc<AtomicU16>); 2]) {
     let mut stage = Stage::start(StagePlan::default()).await;
-    let (registry, trouble) = troubled_registry(&stage, |_| false).await;
-    let (limited, limit) = troubled_registry(&stage, |_| false).await;
-    // The two servers are the registry as each node sees it, through its proxy.
-    for (at, proxy) in [(0, &limited), (1, &registry)] {
+    let views = [
+        troubled_registry(&stage, |_| false).await,
+        troubled_registry(&stage, |_| false).await,
+    ];
+    for (at, (proxy, _)) in views.iter().enumerate() {
         let configure = |config: &mut serde_json::Value| {
             config["registry_mirror"] = json!({"remote": "http://registry.invalid"});
-            config["when_registry_down"] = "allow".into();
+            config["when_registry_down"] = policy.into();
         };
         stage
             .restart(at, &[("http_proxy", &proxy.url(""))], configure)
             .await;
     }
     stage.ready().await;
+    (stage, views)
+}
+
+fn path_by_digest() -> String {
+    let digest = digest("sha256", &manifest([].into_iter()));
+    format!("/v2/app/manifests/{digest}")
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_tag_is_not_stale_while_the_registry_responds_to_another_node() {
+    let (stage, [(_first, fault), (_second, outage)]) = nodes_with_own_views("seen").await;
+    let status = async |path: &str, program| {
+        let headers = [("authorization", "Basic owner"), ("user-agent", program)];
+        wire::get(&stage.mirror(0), path, &headers).await.status
+    };
+    let docker = "docker/28.5.2";
+    assert_eq!(status(TAG_PATH, docker).await, 200);
+    fault.store(502, Ordering::Relaxed);
+    wait::until("a digest, which cannot be old, is served", async || {
+        status(&path_by_digest(), docker).await == 200
+    })
+    .await;
+    for program in [docker, "containers/5.34.0", "cri-o/1.33.0"] {
+        assert_eq!(status(TAG_PATH, program).await, 502, "{program}");
+    }
+    let last_resort = format!("/last-resort{TAG_PATH}");
+    assert_eq!(status(&last_resort, "containerd/v2.2.1").await, 200);
+    outage.store(502, Ordering::Relaxed);
+    wait::until("the outage is covered", async || {
+        status(TAG_PATH, docker).await == 200
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_limit_on_one_node_opens_nothing_beyond_seen() {
+    let (stage, [(_first, limit), (_second, trouble)]) = nodes_with_own_views("allow").await;
+    let path = path_by_digest();
     let way = stage.mirror(0);
     let status = async |login| {
-        wire::get(&way, TAG_PATH, &[("authorization", login)])
+        wire::get(&way, &path, &[("authorization", login)])
             .await
             .status
     };

@@ -1,7 +1,7 @@
 //! Asks other members to probe an upstream that is down for this node.
 //!
 //! A rate limiter that counts by IP address refuses all requests of one node, including its probes.
-//! Only another node can tell such a rate limit from an outage.
+//! So does a wrong proxy or DNS setting. Only another node can tell these from an outage.
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -80,7 +80,13 @@ impl PeerProbes {
             .map(|member| self.members.ask(member, request))
             .collect();
         let is_up = replies.any(|reply| async move { matches!(reply, Ok(Some(true))) });
-        is_up.await || self.members.has_left()
+        is_up.await || self.has_left()
+    }
+
+    /// Returns whether this agent is stopping, and can no longer ask any member.
+    #[must_use]
+    pub fn has_left(&self) -> bool {
+        self.members.has_left()
     }
 
     /// Returns whether there are other members, and the upstream responds to none that is asked. A

@@ -84,6 +84,8 @@ pub(crate) struct ClientRequest {
     /// Whether the client reads in order to fill the cache, and so would rather wait for a slow
     /// disk than have the blob streamed without being stored.
     pub(crate) waits_for_slow_disk: bool,
+    /// Whether the agent asks for itself, as for a preheat or `hold`.
+    pub(crate) is_agents_own: bool,
     pub(crate) notes: Arc<RequestNotes>,
     /// The reason, if the configuration makes the item bypass the swarm.
     pub(crate) configured_bypass: Option<MissReason>,
@@ -124,6 +126,16 @@ pub(crate) struct RequestNotes {
     /// The client's `upstream_request` with the node identity's new password, if the registry has
     /// refused the previous password.
     pub(crate) request_with_new_password: OnceLock<UpstreamRequest>,
+}
+
+impl RequestNotes {
+    /// Tells `darter why` that the request gets no stale response because there is no outage.
+    pub(crate) fn record_up_for_members(&self) {
+        self.why_stale_was_denied.get_or_init(|| {
+            "the source responds to other nodes, so the cluster's last known version may be old. \
+             Check this agent's proxy, DNS and firewall"
+        });
+    }
 }
 
 /// The kind of thing that a request is for. Each has an adapter.
@@ -381,6 +393,7 @@ impl RawRequest {
             is_last_resort_route: false,
             has_heartbeats: false,
             waits_for_slow_disk: false,
+            is_agents_own: false,
             notes: Arc::default(),
             configured_bypass: None,
             hints: self.hints,

@@ -234,6 +234,10 @@ impl Adapter for HubRequest<'_> {
             {
                 return None;
             }
+            if terms.may_resolve_directly {
+                client_request.notes.record_up_for_members();
+                return None;
+            }
             let stale = self.find_stale(terms.policy).await?;
             // The swarm does not serve a short file, so a GET needs the file's saved body.
             if let StaleContent::File(file, body_location) = &stale.content

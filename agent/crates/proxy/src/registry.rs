@@ -243,6 +243,10 @@ impl Adapter for RegistryRequest<'_> {
             if terms.awaits_last_resort {
                 return None;
             }
+            if terms.may_resolve_directly {
+                self.client_request.notes.record_up_for_members();
+                return None;
+            }
             if let Some(stale) = outage::stale_response(self, terms).await {
                 return Some(stale);
             }

@@ -75,6 +75,9 @@ pub(crate) struct StaleTerms {
     pub(crate) is_public_only: bool,
     /// Whether the client must try the registry itself first.
     pub(crate) awaits_last_resort: bool,
+    /// Whether the request is for a tag or branch that the client might resolve without the agent,
+    /// because the upstream responds to other nodes.
+    pub(crate) may_resolve_directly: bool,
 }
 
 /// An image whose manifest the registry has served to a client.

@@ -114,6 +114,7 @@ impl AuthorizerFixture {
             StaleTerms {
                 is_public_only: false,
                 awaits_last_resort: false,
+                may_resolve_directly: false,
                 policy: self.policy,
                 has_node_identity: false,
             },

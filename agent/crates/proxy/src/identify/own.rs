@@ -98,6 +98,7 @@ impl RequestIdentifier {
         }
         for request in iter::once(&mut direct).chain(&mut via) {
             request.waits_for_slow_disk = own.waits_for_slow_disk;
+            request.is_agents_own = true;
             self.set_outage_policy(request);
             if own.chosen_by == ChosenBy::Operator {
                 self.add_node_credentials(request);

@@ -59,6 +59,10 @@ const CHALLENGE_PROBE_INTERVAL: Duration = Duration::from_secs(60);
 /// The shortest time between two rounds in which other members are asked to probe one upstream.
 const PEER_PROBE_INTERVAL: Duration = Duration::from_secs(3);
 
+/// Replaces `PEER_PROBE_INTERVAL` if no request waits for the members. Each round costs a failing
+/// upstream several probes.
+const RARE_PEER_PROBE_INTERVAL: Duration = Duration::from_secs(10);
+
 /// The shortest time between two rounds of [`UpstreamMonitor::find_outage_extent`] for one host.
 const EXTENT_PROBE_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -213,6 +217,24 @@ impl UpstreamMonitor {
         });
     }
 
+    /// Returns whether the upstreams that fail this node on `route` respond to another member, or
+    /// the registry behind its pull-through cache does.
+    pub(crate) fn is_up_for_members(&self, route: &RouteInfo) -> bool {
+        // An agent that has left its cluster gets no replies.
+        if self
+            .peer_probes
+            .get()
+            .is_none_or(|probes| probes.has_left())
+        {
+            return false;
+        }
+        let is_up = |target| self.status(target).is_up_for_members == Some(true);
+        let is_suspect = |target| self.status(target).health.suspected_at().is_some();
+        let needed = || route.needed_upstreams();
+        needed().any(is_up) && needed().all(|target| is_up(target) || !is_suspect(target))
+            || route.client_fallback_registry.iter().any(is_up)
+    }
+
     /// Finds out whether an outage affects only this node, by asking other members whether the
     /// upstreams that `route` needs are down for them too.
     ///
@@ -312,7 +334,7 @@ impl ProbeTask {
         // noticing that the upstream is back.
         let mut probes = FuturesUnordered::new();
         let mut peer_results = FuturesUnordered::new();
-        let mut next_peer_probe_at = clock::now();
+        let mut last_peer_probe_at = None;
         let mut last_applied_result_asked_at = clock::now();
         loop {
             let status = changes.borrow_and_update().clone();
@@ -329,7 +351,7 @@ impl ProbeTask {
                 None => {
                     probes.clear();
                     peer_results.clear();
-                    next_peer_probe_at = clock::now();
+                    last_peer_probe_at = None;
                 }
                 // No request has raised a suspicion within `interest_ttl`. The default status stops
                 // the probes.
@@ -358,16 +380,28 @@ impl ProbeTask {
                     self.status.send_modify(|status| status.health.on_probe_sent(sent_at));
                     let probe = prober.probe(&target);
                     probes.push(async move { (probe.await, sent_at) });
-                    let is_peer_probe_due =
-                        status.asks_members_to_probe && sent_at >= next_peer_probe_at;
+                    let interval = self.peer_probe_interval(&status);
+                    let is_peer_probe_due = interval.is_some_and(|interval| {
+                        last_peer_probe_at.is_none_or(|last| sent_at >= last + interval)
+                    });
                     if is_peer_probe_due && let Some(peer_probes) = &peer_probes {
-                        next_peer_probe_at = sent_at + PEER_PROBE_INTERVAL;
+                        last_peer_probe_at = Some(sent_at);
                         let is_up = peer_probes.is_up_for_any_member(&member_request);
                         peer_results.push(async move { (is_up.await, sent_at) });
                     }
                 }
             }
         }
+    }
+
+    /// Returns how often other members probe the upstream too. They are not asked about a name that
+    /// may be a typing mistake.
+    fn peer_probe_interval(&self, status: &UpstreamStatus) -> Option<Duration> {
+        if status.asks_members_to_probe {
+            return Some(PEER_PROBE_INTERVAL);
+        }
+        let is_known = status.is_shown_to_operator || self.target.role == ProbeRole::ClientFallback;
+        is_known.then_some(RARE_PEER_PROBE_INTERVAL)
     }
 
     /// Updates the metrics, and logs the start and the end of an outage.

@@ -18,9 +18,9 @@ pub(crate) struct UpstreamStatus {
     /// Whether the upstream's outages appear in the log and the metrics. Those of a registry behind
     /// a pull-through cache, for example, do not. An `inherited_outage` is shown in either case.
     pub(super) is_shown_to_operator: bool,
-    /// Whether other members are asked to probe the upstream too. They are asked if its outage
-    /// would let clients without a grant of their own read its content: under `when_registry_down:
-    /// allow`, or through the grants of the node identity.
+    /// Whether other members must confirm the upstream's outage, because it would let clients
+    /// without a grant of their own read its content: under `when_registry_down: allow`, or through
+    /// the grants of the node identity.
     pub(super) asks_members_to_probe: bool,
     /// Whether the upstream responds to any of the members that were asked to probe it. It is
     /// `None` until they have replied, and again once the upstream has responded to this node.
@@ -70,7 +70,7 @@ impl UpstreamStatus {
         }
         // An upstream that responds to other members is not down, and so may be limiting this node.
         // While their replies are outstanding, a rate limit is the safe assumption, because unlike
-        // an outage it opens no content to clients without a grant. If the members are not asked,
+        // an outage it opens no content to clients without a grant. If they need not confirm it,
         // this node's own probes suffice to show an outage.
         self.is_up_for_members.unwrap_or(self.asks_members_to_probe)
     }

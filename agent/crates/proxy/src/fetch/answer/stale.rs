@@ -52,7 +52,7 @@ impl StaleResponder<'_> {
                 Cause::ServerError | Cause::Slow => Cause::Outage,
                 cause => cause,
             };
-            if let Some(terms) = terms(cause, request, self.awaits_last_resort(request).await)
+            if let Some(terms) = self.terms(cause, request).await
                 && let Some(stale) = adapter.stale_response(terms).await
             {
                 // `confirmed_at` is when the upstream last confirmed the content. A challenge or a
@@ -108,10 +108,58 @@ impl StaleResponder<'_> {
         let mut allowed = Vec::new();
         for (candidate, request) in candidates {
             let cause = storage_outage.unwrap_or(candidate.cause);
-            let terms = terms(cause, request, self.awaits_last_resort(request).await);
+            let terms = self.terms(cause, request).await;
             allowed.extend(terms.map(|terms| (cause, terms, request)));
         }
         allowed
+    }
+
+    /// Returns the terms on which a request may get a stale response, or `None` if it must fail as
+    /// it would without the agent.
+    async fn terms(&self, cause: Cause, request: &ClientRequest) -> Option<StaleTerms> {
+        // What a client can provoke must not widen its access.
+        let own_grants = StaleTerms {
+            policy: match request.outage_policy {
+                WhenRegistryDown::Allow => WhenRegistryDown::Seen,
+                policy => policy,
+            },
+            has_node_identity: false,
+            is_public_only: false,
+            awaits_last_resort: self.awaits_last_resort(request).await,
+            may_resolve_directly: self.may_resolve_directly(request),
+        };
+        match cause {
+            Cause::Outage => Some(StaleTerms {
+                policy: request.outage_policy,
+                has_node_identity: request.node_identity.is_some(),
+                ..own_grants
+            }),
+            Cause::LocalOutage => Some(own_grants),
+            // A working registry may fail revoked credentials in this way, so none count.
+            Cause::ServerError | Cause::Slow | Cause::Limited => {
+                request.is_last_resort().then_some(StaleTerms {
+                    is_public_only: true,
+                    ..own_grants
+                })
+            }
+        }
+    }
+
+    /// Returns whether a client's tag or branch may have moved at an upstream that only this agent
+    /// cannot reach. Only containerd's last resort shows that the client has failed there too.
+    fn may_resolve_directly(&self, request: &ClientRequest) -> bool {
+        let is_resolvable = |request| {
+            let route = self.adapters.for_request(request).route_info();
+            let monitor = &self.adapters.services.monitor;
+            route.is_some_and(|route| {
+                route.mutable_ref.is_some() && monitor.is_up_for_members(&route)
+            })
+        };
+        !request.is_agents_own
+            && !request.is_last_resort()
+            && [request, self.direct_request]
+                .into_iter()
+                .any(is_resolvable)
     }
 
     /// Returns whether containerd must try the registry itself before it gets a stale response.
@@ -206,35 +254,5 @@ impl StaleResponder<'_> {
             &services.metrics,
         );
         Some(outcome)
-    }
-}
-
-/// Returns the terms on which a request may get a stale response, or `None` if it must fail as it
-/// would without the agent.
-fn terms(cause: Cause, request: &ClientRequest, awaits_last_resort: bool) -> Option<StaleTerms> {
-    // What a client can provoke must not widen its access.
-    let own_grants = StaleTerms {
-        policy: match request.outage_policy {
-            WhenRegistryDown::Allow => WhenRegistryDown::Seen,
-            policy => policy,
-        },
-        has_node_identity: false,
-        is_public_only: false,
-        awaits_last_resort,
-    };
-    match cause {
-        Cause::Outage => Some(StaleTerms {
-            policy: request.outage_policy,
-            has_node_identity: request.node_identity.is_some(),
-            ..own_grants
-        }),
-        Cause::LocalOutage => Some(own_grants),
-        // A working registry may fail revoked credentials in this way, so none count.
-        Cause::ServerError | Cause::Slow | Cause::Limited => {
-            request.is_last_resort().then_some(StaleTerms {
-                is_public_only: true,
-                ..own_grants
-            })
-        }
     }
 }
