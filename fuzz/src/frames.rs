@@ -120,7 +120,13 @@ impl Listener {
                     questions::check(&question.body);
                     None
                 }
-                Some(OpeningFrame::Batch { .. } | OpeningFrame::Search { .. }) | None => None,
+                Some(
+                    OpeningFrame::Batch { .. }
+                    | OpeningFrame::Search { .. }
+                    | OpeningFrame::Catalogue
+                    | OpeningFrame::Probe,
+                )
+                | None => None,
             },
             1 => read(body).map(|reply| NodeMessage::Reply(asked, Box::new(reply))),
             2 => match read(body) {
@@ -137,7 +143,7 @@ impl Listener {
             3 => read(body).and_then(|reply| match reply {
                 TurnReply::Busy => Some(NodeMessage::NoTurn(None)),
                 TurnReply::NotCached => Some(NodeMessage::NoTurn(Some(ErrorKind::NotFound))),
-                TurnReply::Turn { .. } | TurnReply::Queued => None,
+                TurnReply::Turn { .. } => None,
             }),
             4 => {
                 read::<PieceReply>(body);

@@ -62,10 +62,10 @@ pub struct Home {
     /// member asks the registry for it.
     tags: TagCache,
     last_lease_id: u64,
-    /// When the next *pulse*, the periodic call of [`Self::handle_pulse`], is due. A request or
-    /// pulse that is handled `times::PULSE` or more after this time shows that this process has
-    /// stalled.
+    /// When [`Self::handle_pulse`] is due.
     next_pulse_at: Option<Instant>,
+    /// As of the last pulse.
+    slack: Duration,
     /// When [`Self::poll_updates_for_other_homes`] next looks for updates that are due. `None`
     /// means immediately.
     next_update_at: Option<Instant>,
@@ -87,6 +87,7 @@ impl Home {
             // restart. The top bit is cleared, which leaves room to count up.
             last_lease_id: rng_seed & (u64::MAX >> 1),
             next_pulse_at: None,
+            slack: Duration::ZERO,
             next_update_at: None,
             tuning: Tuning::DEFAULT,
             rng: StdRng::seed_from_u64(rng_seed),
@@ -318,9 +319,7 @@ impl Home {
         }
     }
 
-    /// Returns the members whose liveness matters: those with a lease, those that have lost a lease
-    /// by falling silent, and those against which there is a complaint younger than
-    /// `times::FORGET_AFTER`.
+    /// Returns the members whose silence matters: fetchers, and those that others complain about.
     #[must_use]
     pub fn members_to_watch(&self, now: Instant) -> BTreeSet<NodeId> {
         self.tasks
@@ -329,14 +328,14 @@ impl Home {
             .collect()
     }
 
-    /// Call this every [`times::PULSE`]. `alive` lists the [watched](Self::members_to_watch)
-    /// members that have shown signs of life.
-    pub fn handle_pulse(&mut self, alive: impl IntoIterator<Item = NodeId>, now: Instant) {
+    /// Call this every [`times::PULSE`], with those [watched](Self::members_to_watch) members that
+    /// are silent. `slack` is added to the deadlines for the others.
+    pub fn handle_pulse(&mut self, silent: &BTreeSet<NodeId>, slack: Duration, now: Instant) {
         self.detect_stall(now);
         self.next_pulse_at = Some(now + times::PULSE);
-        self.handle_alive(self.me, now);
-        for member in alive {
-            self.handle_alive(member, now);
+        self.slack = slack;
+        for swarm in self.tasks.values_mut() {
+            swarm.handle_pulse(silent, slack, now);
         }
     }
 
@@ -347,27 +346,15 @@ impl Home {
     }
 
     /// Detects a stall of this process (frozen or starved of CPU) at the next pulse, Register,
-    /// PullPiece or ReportPiece, so that no member is judged silent because of the stall.
+    /// PullPiece or ReportPiece.
     fn detect_stall(&mut self, now: Instant) {
         let lateness = self
             .next_pulse_at
             .map_or(Duration::ZERO, |due| now.saturating_duration_since(due));
         // After this long, the members have given up on this home and moved to another.
-        if lateness >= times::GONE {
-            self.handle_stall(now);
-        }
-        if lateness >= times::PULSE {
-            // This process may have missed signs of life, so every watched member counts as alive.
+        if lateness >= times::GONE + self.slack {
             self.next_pulse_at = Some(now + times::PULSE);
-            for member in self.members_to_watch(now) {
-                self.handle_alive(member, now);
-            }
-        }
-    }
-
-    fn handle_alive(&mut self, node: NodeId, now: Instant) {
-        for swarm in self.tasks.values_mut() {
-            swarm.mark_alive(node, now);
+            self.handle_stall(now);
         }
     }
 

@@ -67,6 +67,12 @@ impl Isolation {
         std::mem::take(self).period_count > 0
     }
 
+    /// Whether a member has failed since the last response.
+    #[must_use]
+    pub(crate) fn is_in_doubt(&self) -> bool {
+        !self.failed_members.is_empty()
+    }
+
     /// The end of the current or latest isolation period. `None` if there was none, or if a member
     /// has responded since it began.
     #[must_use]

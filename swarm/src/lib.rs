@@ -13,8 +13,7 @@
 //! - The *registry* of a task is its upstream, of whatever kind.
 //! - A *session* is the stream on which two neighbours tell each other which pieces they have. A
 //!   peer *offers* a piece by announcing on a session that it has it.
-//! - A *sign of life* is any packet from a member. A member is *silent* if it owes a response and
-//!   sends no packet.
+//! - A *sign of life* is any packet from a member. A member is *silent* if it does not answer a probe.
 //! - A *pulse* is a node's periodic tick ([`times::PULSE`]).
 //! - A *pause* is a backoff that an upstream has asked for, usually with `Retry-After`. A home also
 //!   pauses an upstream that is slow to begin its responses.
@@ -38,8 +37,7 @@
 //!   which layers start early.
 //! - [`batch`] decides how many pieces travel on one turn, and [`voucher`] covers their proofs
 //!   with one signature.
-//! - [`liveness`] tracks which members respond, and [`isolation`] detects that this node is cut off
-//!   from its peers.
+//! - [`isolation`] detects that this node is cut off from its peers.
 //! - [`wire`] defines the messages between peers.
 //! - [`times`] and [`tuning`] define the parameters.
 //! - [`node`] assembles these modules into a whole node.
@@ -49,8 +47,8 @@
 //!
 //! - `download_rate` measures a node's download rate to notice slow peers, `run_length` adapts the
 //!   length of runs, and `speedup` measures whether an upstream is faster with more connections.
-//! - `latency` estimates how many pieces could be sent during one round trip, and `silence` adapts
-//!   the timeouts for signs of life.
+//! - `latency` estimates how many pieces could be sent during one round trip.
+//! - `liveness` decides which members are silent.
 //! - `test_effort` says how much work the slow tests do.
 
 pub mod announce;
@@ -63,7 +61,7 @@ pub mod holdings;
 pub mod home;
 pub mod identity;
 pub mod isolation;
-pub mod liveness;
+mod liveness;
 pub mod membership;
 pub mod node;
 pub mod prefetch;
@@ -85,5 +83,4 @@ pub mod wire;
 mod backoff;
 mod latency;
 mod lru;
-mod silence;
 mod speedup;

@@ -1,246 +1,199 @@
-//! Tracks unresponsive members, signs of life, and stalls of this node.
+//! Decides which members are silent: once for a pair of nodes, whatever the two have to do with
+//! each other.
 //!
-//! A *sign of life* is any packet from a member. A member's *packet count* is the number of packets
-//! that this node has received from it.
+//! Any packet is a sign of life. A node that waits for a member and hears nothing sends it a
+//! *probe*, and the member is *silent* if that goes unanswered. So a node that waits for nobody
+//! sends nothing, and a long wait costs about one probe a second.
+//!
+//! The timeout follows the measured answers, as QUIC's does (RFC 9002, 6.2), and this node's own
+//! delay in being scheduled, as in Lifeguard (arXiv:1707.00788). Probes become rarer as it grows.
 
-use std::collections::BTreeMap;
+mod own_stall;
+mod timeout;
+mod unresponsive;
+
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use darter_tracker::NodeId;
 
+pub(crate) use self::own_stall::OwnStallDetector;
+pub(crate) use self::timeout::{AdaptiveTimeout, TIMEOUT_MIN};
+pub(crate) use self::unresponsive::UnresponsiveMembers;
+use crate::node::NodeView;
 use crate::times;
 
-/// The members that have failed to answer a call within the last `times::STALE`, whether they were
-/// entirely silent or still sent other packets. This node *skips* them when it chooses a task's
-/// homes. There is at most one entry for each member of the cluster.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct UnresponsiveMembers {
-    members: BTreeMap<NodeId, UnresponsiveMember>,
-}
+/// A member gets a probe once it has sent nothing for one timeout. That doubles with each probe, up
+/// to this many timeouts, which on an idle network still finds a dead member within two seconds.
+const PROBE_INTERVAL_TIMEOUTS_MAX: u32 = 6;
 
-#[derive(Clone, Debug, PartialEq, Eq)]
-struct UnresponsiveMember {
-    skipped_until: Instant,
-    /// The member's packet count at the time of the unanswered call. `None` means that the member
-    /// sent packets while the call was open, but no answer. Further packets then do not end the
-    /// skipping.
-    packet_count_at_call: Option<u64>,
-}
+/// In a rollout, all members may dial and call one home at once. So a home, and any member without
+/// a connection, gets this much longer for each member beyond the first few.
+const HERD_TIME_PER_MEMBER: Duration = Duration::from_millis(8);
+const HERD_SIZE_MIN: usize = 20;
+const HERD_TIME_MAX: Duration = Duration::from_millis(1500);
 
-impl UnresponsiveMembers {
-    /// Records that `member` did not answer a call. `packet_count_at_call` is `None` if a packet
-    /// has arrived from the member since the call. If it is `Some`, the member's next packet shows
-    /// that it was slow rather than dead, and ends the skipping. In any case, the skipping ends
-    /// after `times::STALE`, or when the member answers a call.
-    pub fn record_unresponsive(
-        &mut self,
-        member: NodeId,
-        packet_count_at_call: Option<u64>,
-        now: Instant,
-    ) {
-        self.members.retain(|_, silent| now < silent.skipped_until);
-        self.members.insert(
-            member,
-            UnresponsiveMember {
-                skipped_until: now + times::STALE,
-                packet_count_at_call,
-            },
-        );
-    }
+/// The round trips that a request may need: a handshake, the request, and one loss.
+const ROUND_TRIPS_PER_REQUEST: u32 = 4;
 
-    /// Records that `member` answered a call.
-    pub fn record_response(&mut self, member: NodeId) {
-        self.members.remove(&member);
-    }
-
-    /// Whether `member` should be skipped.
-    #[must_use]
-    pub fn is_skipped(
-        &self,
-        member: NodeId,
-        packet_count_of: impl Fn(NodeId) -> u64,
-        now: Instant,
-    ) -> bool {
-        self.members.get(&member).is_some_and(|silent| {
-            now < silent.skipped_until
-                && silent
-                    .packet_count_at_call
-                    .is_none_or(|at_call| packet_count_of(member) == at_call)
-        })
-    }
-}
-
-/// Detects signs of life from packet counts. Even a packet that only acknowledges one of this
-/// node's packets is a sign of life.
+/// The members that this node waits for, or has waited for lately.
 #[derive(Debug, Default)]
-pub struct PacketCounts {
-    /// The packet count of each member at the previous `poll_active_members`.
-    by_member: BTreeMap<NodeId, u64>,
+pub(crate) struct Liveness {
+    members: BTreeMap<NodeId, WatchedMember>,
+    own_lag: AdaptiveTimeout,
+    /// The least timeout of any member, as of the last pulse.
+    common_timeout: Duration,
 }
 
-impl PacketCounts {
-    /// Returns the `members` that have sent packets since this method last ran. A member that was
-    /// not in `members` at that time has no earlier count to compare with, and is left out.
-    pub fn poll_active_members(
+#[derive(Debug)]
+struct WatchedMember {
+    packet_count: u64,
+    /// The last packet, probe or start of a wait.
+    quiet_since: Instant,
+    /// The probes since the member last sent a packet of its own accord.
+    probe_count: u32,
+    /// When the oldest unanswered probe was sent, plus the time for which this node did not run.
+    probed_at: Option<Instant>,
+    timeout: AdaptiveTimeout,
+    awaited_at: Instant,
+    is_awaited: bool,
+}
+
+/// What a pulse has found.
+#[derive(Debug, Default)]
+pub(crate) struct Findings {
+    pub(crate) to_probe: Vec<NodeId>,
+    /// The awaited members that have not answered a probe in time.
+    pub(crate) silent: BTreeSet<NodeId>,
+    /// Whether a probe has been answered.
+    pub(crate) has_answer: bool,
+}
+
+impl Liveness {
+    /// The time to add to a fixed deadline. It is zero unless this node or its network is
+    /// overloaded.
+    pub(crate) fn slack(&self) -> Duration {
+        self.common_timeout.saturating_sub(TIMEOUT_MIN) * ROUND_TRIPS_PER_REQUEST
+    }
+
+    /// Checks the `awaited` members. `homes` are those of the node's pulls, and `lateness` is how
+    /// long after its deadline this pulse runs.
+    pub(crate) fn pulse(
         &mut self,
-        members: impl IntoIterator<Item = NodeId>,
-        packet_count_of: impl Fn(NodeId) -> u64,
-    ) -> Vec<NodeId> {
-        let counts = members
-            .into_iter()
-            .map(|member| (member, packet_count_of(member)))
-            .collect();
-        let before = std::mem::replace(&mut self.by_member, counts);
-        let has_increased = |(member, packets): &(&NodeId, &u64)| {
-            before.get(*member).is_some_and(|before| *packets > before)
-        };
-        self.by_member
-            .iter()
-            .filter(has_increased)
-            .map(|(member, _)| *member)
-            .collect()
+        awaited: &BTreeSet<NodeId>,
+        homes: &BTreeSet<NodeId>,
+        lateness: Duration,
+        node_view: &dyn NodeView,
+        now: Instant,
+    ) -> Findings {
+        // A packet waits for the scheduler of each of the two nodes.
+        self.own_lag.record_delay(lateness * 2, now);
+        for member in awaited {
+            self.members
+                .entry(*member)
+                .or_insert_with(|| WatchedMember::new(now));
+        }
+        let mut findings = Findings::default();
+        self.members.retain(|id, member| {
+            let is_awaited = awaited.contains(id);
+            // A late answer counts even if nobody waits for it any more.
+            let was_probed = member.probed_at.is_some();
+            if is_awaited || was_probed {
+                member.observe(node_view.packets_received_from(*id), lateness, now);
+            }
+            findings.has_answer |= was_probed && member.probed_at.is_none();
+            member.set_awaited(is_awaited, now);
+            now < member.awaited_at + times::FORGET_AFTER
+        });
+        self.common_timeout = self.own_lag.at(now).max(self.timeout_of_many(now));
+
+        let herd_time = (HERD_TIME_PER_MEMBER
+            * node_view.member_count().saturating_sub(HERD_SIZE_MIN) as u32)
+            .min(HERD_TIME_MAX);
+        for (id, member) in &mut self.members {
+            if !member.is_awaited {
+                continue;
+            }
+            let mut timeout = member.timeout.at(now).max(self.common_timeout);
+            if member.packet_count == 0 || homes.contains(id) {
+                timeout += herd_time;
+            }
+            if member.probed_at.is_some_and(|at| now >= at + timeout) {
+                findings.silent.insert(*id);
+            }
+            if member.take_due_probe(self.common_timeout, now) {
+                findings.to_probe.push(*id);
+            }
+        }
+        findings
+    }
+
+    /// A few slow members extend only their own timeouts. If more than a quarter are slow, and at
+    /// least two, the fault is probably at this end.
+    fn timeout_of_many(&self, now: Instant) -> Duration {
+        let timeouts = self.members.values().map(|member| member.timeout.at(now));
+        let mut timeouts = Vec::from_iter(timeouts);
+        timeouts.sort_unstable();
+        let few = (timeouts.len() / 4).max(1);
+        timeouts.into_iter().nth_back(few).unwrap_or_default()
     }
 }
 
-/// Detects stalls of this node (frozen, paused or starved of CPU). A peer's silence during a stall
-/// is not a failure.
-#[derive(Clone, Debug, Default)]
-pub struct OwnStallDetector {
-    /// The time by which this node's loop is expected to run again.
-    wake_due_at: Option<Instant>,
-    /// The end of the *grace period*: the time after a stall in which a silent peer does not count
-    /// as failed.
-    grace_until: Option<Instant>,
-    /// Until when a stall of at least `times::GONE` counts as recent.
-    long_stall_recent_until: Option<Instant>,
-}
-
-impl OwnStallDetector {
-    /// Records that this node's loop is running. A stall shows here, because `now` is then later
-    /// than the deadline that was passed to `expect_wake_by`.
-    pub fn record_wake(&mut self, now: Instant) {
-        let lateness = self
-            .wake_due_at
-            .take()
-            .map_or(Duration::ZERO, |due| now.saturating_duration_since(due));
-        if lateness >= times::GONE {
-            // Peers have given up on this node in the meantime, and its connections are dead. Until
-            // it reconnects, it knows no holder of the pieces that its readers need.
-            self.long_stall_recent_until = Some(now + times::GONE);
-        }
-        // Any delay of more than one `times::PULSE` is a stall. The grace period gives peers their
-        // whole timeout (`times::SILENCE`) again. After a long stall, it lasts for as long as that
-        // stall counts as recent.
-        if lateness > times::PULSE {
-            self.grace_until = self
-                .grace_until
-                .max(Some(now + times::SILENCE))
-                .max(self.long_stall_recent_until);
+impl WatchedMember {
+    fn new(now: Instant) -> Self {
+        Self {
+            packet_count: 0,
+            quiet_since: now,
+            probe_count: 0,
+            probed_at: None,
+            timeout: AdaptiveTimeout::default(),
+            awaited_at: now,
+            is_awaited: false,
         }
     }
 
-    /// Records that this node will wake by `deadline` at the latest.
-    pub fn expect_wake_by(&mut self, deadline: Instant) {
-        self.wake_due_at = Some(deadline);
+    fn observe(&mut self, packet_count: u64, lateness: Duration, now: Instant) {
+        // The count falls when a connection closes.
+        let has_sent = packet_count > std::mem::replace(&mut self.packet_count, packet_count);
+        if !has_sent {
+            // The answer may be waiting unread.
+            self.probed_at = self.probed_at.map(|at| at + lateness);
+            return;
+        }
+        self.quiet_since = now;
+        match self.probed_at.take() {
+            Some(at) => {
+                // The answer came at some time since the last pulse.
+                let delay = now.saturating_duration_since(at + lateness + times::PULSE / 2);
+                self.timeout.record_delay(delay, now);
+            }
+            None => self.probe_count = 0,
+        }
     }
 
-    /// The end of the current grace period, if there is one.
-    #[must_use]
-    pub fn stall_grace_end(&self, now: Instant) -> Option<Instant> {
-        self.grace_until.filter(|until| now < *until)
+    fn set_awaited(&mut self, is_awaited: bool, now: Instant) {
+        if is_awaited && !self.is_awaited && self.probed_at.is_none() {
+            self.quiet_since = now;
+            self.probe_count = 0;
+        }
+        if is_awaited {
+            self.awaited_at = now;
+        }
+        self.is_awaited = is_awaited;
     }
 
-    /// Whether a long stall has ended within the last `times::GONE`. A stall is *long* if it lasts
-    /// at least `times::GONE`, after which the peers give up on this node.
-    #[must_use]
-    pub fn had_recent_long_stall(&self, now: Instant) -> bool {
-        self.long_stall_recent_until
-            .is_some_and(|until| now < until)
+    fn take_due_probe(&mut self, common_timeout: Duration, now: Instant) -> bool {
+        let timeouts = 2_u32.saturating_pow(self.probe_count);
+        let interval = common_timeout * timeouts.min(PROBE_INTERVAL_TIMEOUTS_MAX);
+        if now < self.quiet_since + interval {
+            return false;
+        }
+        self.quiet_since = now;
+        self.probe_count += 1;
+        self.probed_at.get_or_insert(now);
+        true
     }
 }
 
 #[cfg(test)]
-mod tests {
-    #![allow(clippy::disallowed_methods, reason = "tests need a starting instant")]
-
-    use super::*;
-
-    #[test]
-    fn a_silent_member_is_skipped_until_a_packet_or_expiry() {
-        let member = NodeId::from_bytes([1; 16]);
-        let now = Instant::now();
-        let mut unresponsive_members = UnresponsiveMembers::default();
-        let is_skipped = |unresponsive_members: &UnresponsiveMembers, packet_count, now| {
-            unresponsive_members.is_skipped(member, |_| packet_count, now)
-        };
-        assert!(!is_skipped(&unresponsive_members, 0, now));
-        unresponsive_members.record_unresponsive(member, Some(7), now);
-        assert!(
-            is_skipped(&unresponsive_members, 7, now) && !is_skipped(&unresponsive_members, 8, now),
-            "a further packet shows that the member was only slow"
-        );
-        assert!(!is_skipped(&unresponsive_members, 7, now + times::STALE));
-        unresponsive_members.record_unresponsive(member, None, now);
-        assert!(
-            is_skipped(&unresponsive_members, 8, now),
-            "further packets do not end the skipping"
-        );
-        unresponsive_members.record_response(member);
-        assert!(!is_skipped(&unresponsive_members, 8, now));
-    }
-
-    #[test]
-    fn packets_count_as_signs_of_life() {
-        let [active, quiet] = [1, 2].map(|byte| NodeId::from_bytes([byte; 16]));
-        let mut counts = PacketCounts::default();
-        // `active` has the given packet count, and the count of `quiet` never changes.
-        let packet_count = |count: u64| move |node| if node == active { count } else { 5 };
-        assert_eq!(
-            counts.poll_active_members([active, quiet], packet_count(1)),
-            [],
-            "nothing is known yet"
-        );
-        assert_eq!(
-            counts.poll_active_members([active, quiet], packet_count(2)),
-            [active]
-        );
-        assert_eq!(counts.poll_active_members([quiet], packet_count(3)), []);
-        assert_eq!(
-            counts.poll_active_members([active], packet_count(4)),
-            [],
-            "the previous poll did not include this member"
-        );
-    }
-
-    #[test]
-    fn a_stall_starts_a_grace_period() {
-        let mut now = Instant::now();
-        let mut detector = OwnStallDetector::default();
-        // Returns the time left of the grace period, and whether a long stall is recent.
-        let mut wake_late_by = |detector: &mut OwnStallDetector, lateness| {
-            now += Duration::from_millis(100) + lateness;
-            detector.record_wake(now);
-            detector.expect_wake_by(now + Duration::from_millis(100));
-            (
-                detector.stall_grace_end(now).map(|until| until - now),
-                detector.had_recent_long_stall(now),
-            )
-        };
-        for _ in 0..100 {
-            assert_eq!(wake_late_by(&mut detector, Duration::ZERO), (None, false));
-        }
-        assert_eq!(
-            wake_late_by(&mut detector, times::PULSE * 2),
-            (Some(times::SILENCE), false)
-        );
-        assert_eq!(
-            wake_late_by(&mut detector, times::GONE),
-            (Some(times::GONE), true)
-        );
-        // Twenty wake-ups span `times::GONE`.
-        for _ in 1..20 {
-            assert!(wake_late_by(&mut detector, Duration::ZERO).1);
-        }
-        assert_eq!(wake_late_by(&mut detector, Duration::ZERO), (None, false));
-    }
-}
+mod tests;

@@ -9,7 +9,7 @@
 //!   per-sender replay window. `fallback` uses TCP where UDP is dropped.
 //! - `receive` handles the messages in the datagrams.
 //! - `identity` describes a member, `config` holds the SWIM settings, and `timers` queues
-//!   deadlines.
+//!   deadlines. `local_health` lengthens them under overload.
 //! - `relay` decides which events are accepted and forwarded.
 //! - `schedule` times the announcements (SWIM's requests to join), so that lone members join and
 //!   partitions heal.
@@ -44,6 +44,7 @@ use rand::SeedableRng;
 use rand::rngs::StdRng;
 
 use crate::identity::{ClusterKeys, NodeKey, SignedEvent};
+use crate::times;
 
 mod compare;
 mod config;
@@ -53,6 +54,7 @@ mod departure;
 mod fallback;
 mod identity;
 mod limits;
+mod local_health;
 mod member_limit;
 mod paths;
 mod receive;
@@ -74,6 +76,7 @@ use datagrams::Datagrams;
 use death_reports::DeathReports;
 use departure::Departure;
 use identity::SwimIdentity;
+use local_health::LocalHealth;
 use paths::ReachableAddresses;
 use rejoin::Rejoin;
 use relay::{AcceptedEvents, Relay};
@@ -148,6 +151,7 @@ pub struct Membership {
     /// Collects foca's output: messages, timers and notifications.
     foca_output: AccumulatingRuntime<SwimIdentity>,
     timers: Timers,
+    local_health: LocalHealth,
     schedule: ContactSchedule,
     other_members: BTreeMap<NodeId, Member>,
     death_reports: DeathReports,
@@ -202,6 +206,7 @@ impl Membership {
             paths: ReachableAddresses::new(),
             foca_output: AccumulatingRuntime::new(),
             timers: Timers::default(),
+            local_health: LocalHealth::default(),
             other_members: BTreeMap::new(),
             death_reports: DeathReports::default(),
             accepted_events,
@@ -338,6 +343,14 @@ impl Membership {
     /// Runs the timers that are due. Call this at [`Self::poll_timeout`]. Calling it early is
     /// harmless.
     pub fn handle_timer(&mut self, now: Instant) {
+        if let Some(deadline) = self.timers.next_deadline().filter(|at| *at < now) {
+            let lateness = now - deadline;
+            self.local_health.record_lateness(lateness, now);
+            // The time in which this member did not run counts against nobody.
+            if lateness > times::PULSE {
+                self.timers.postpone_all(lateness);
+            }
+        }
         while let Some(timer) = self.timers.pop_due(now) {
             if self.is_suspicion_refuted(&timer) {
                 continue;
@@ -429,14 +442,19 @@ impl Membership {
             let to = foca::Identity::addr(&to);
             let header: Result<Header<SwimIdentity>, _> =
                 PostcardCodec.decode_header(&plaintext[..]);
+            if let Ok(header) = &header {
+                self.local_health.record_sent(&header.message, now);
+            }
             if header.is_ok_and(|header| fallback::is_request(&header.message)) {
-                self.datagrams.send_with_tcp_retry(to, message, now);
+                let repeat_at = now + self.local_health.stretch(fallback::UDP_WAIT, now);
+                self.datagrams.send_with_tcp_retry(to, message, repeat_at);
             } else {
                 self.datagrams.send(to, &message);
             }
         }
         while let Some((after, timer)) = self.foca_output.to_schedule() {
-            self.timers.push(now + after, timer);
+            self.timers
+                .push(now + self.local_health.stretch(after, now), timer);
         }
         while let Some(notification) = self.foca_output.to_notify() {
             self.handle_notification(notification, now);

@@ -1,5 +1,4 @@
-//! A node: its pulls, its uploads and its work as a home. Agents and the simulator both run this
-//! type.
+//! A node: its pulls, its uploads and its work as a home. Agents and the simulator run this type.
 //!
 //! The caller transports messages and bytes, and supplies the time and a [`NodeView`]:
 //!
@@ -59,7 +58,8 @@ pub use self::view::{NodeView, StoredBlob};
 use crate::concurrency::Concurrency;
 use crate::download_rate::DownloadRate;
 use crate::download_slots::DownloadSlots;
-use crate::liveness::OwnStallDetector;
+use crate::liveness::{Liveness, OwnStallDetector};
+use crate::task::Downloader;
 use crate::times;
 use crate::tuning::Tuning;
 use crate::upload::{TurnTicket, Uploads};
@@ -67,6 +67,9 @@ use crate::upload::{TurnTicket, Uploads};
 /// The time between the pulses of a node that has no work. `times::BACKOFF` is used only for its
 /// length of one second.
 const IDLE_PULSE: Duration = times::BACKOFF;
+
+/// The time between the pulses of a node whose pulls only wait for news from their neighbours.
+pub const WAITING_PULSE: Duration = times::SILENCE;
 
 /// A member of the cluster.
 #[derive(Debug)]
@@ -95,6 +98,7 @@ pub struct Node {
     requests: BTreeMap<RequestNumber, UnansweredRequest>,
     last_request_number: RequestNumber,
     reachability: Reachability,
+    liveness: Liveness,
     /// Detects that this process was frozen or starved of CPU, because a pulse then comes late.
     own_stall_detector: OwnStallDetector,
     next_pulse: Instant,
@@ -122,6 +126,7 @@ impl Node {
             requests: BTreeMap::new(),
             last_request_number: RequestNumber(0),
             reachability: Reachability::default(),
+            liveness: Liveness::default(),
             own_stall_detector: OwnStallDetector::default(),
             next_pulse: now + IDLE_PULSE,
             has_new_work: false,
@@ -163,7 +168,7 @@ impl Node {
         Some(output)
     }
 
-    /// The next deadline for [`Self::handle_timeout`]. It is at most [`times::PULSE`] away while a
+    /// The next deadline for [`Self::handle_timeout`]. It is at most [`WAITING_PULSE`] away while a
     /// pull runs.
     #[must_use]
     pub fn next_deadline(&self) -> Instant {
@@ -203,25 +208,59 @@ impl Node {
 
     /// Runs the periodic checks, and schedules the next pulse.
     fn pulse(&mut self, node_view: &dyn NodeView, now: Instant) {
+        let silent = self.find_silent_members(node_view, now);
         self.refresh_homes(node_view, now);
         self.pulse_upstreams(now);
-        self.pulse_pulls(node_view, now);
-        self.expire_requests(node_view, now);
-        self.expire_turns(node_view, now);
-        let home_has_work = self.pulse_home(node_view, now);
+        self.pulse_pulls(&silent, node_view, now);
+        self.expire_requests(&silent, node_view, now);
+        self.expire_turns(&silent, node_view, now);
+        let home_has_work = self.pulse_home(&silent, node_view, now);
         let has_new_work = std::mem::take(&mut self.has_new_work);
-        let is_idle = !has_new_work
-            && !home_has_work
-            && self.pulls.is_empty()
-            && self.turns.is_empty()
-            && self.requests.is_empty();
-        // An idle node pulses less often, because most agents are idle most of the time, and each
-        // pulse wakes the process.
-        let next_pulse = now + if is_idle { IDLE_PULSE } else { times::PULSE };
+        let is_busy = has_new_work
+            || home_has_work
+            || !self.turns.is_empty()
+            || !self.requests.is_empty()
+            || self.downloaders().any(Downloader::is_transferring);
+        // Each pulse wakes the process, and most agents are idle or waiting most of the time.
+        let next_pulse = now
+            + match (is_busy, self.pulls.is_empty()) {
+                (true, _) => times::PULSE,
+                (false, false) => WAITING_PULSE,
+                (false, true) => IDLE_PULSE,
+            };
         self.next_pulse = next_pulse;
         self.state_as_home().expect_pulse_at(next_pulse);
         self.own_stall_detector.record_wake(now);
         self.own_stall_detector.expect_wake_by(next_pulse);
+    }
+
+    /// Probes the members that this node waits for, in any of its roles, and returns the silent
+    /// ones.
+    fn find_silent_members(&mut self, node_view: &dyn NodeView, now: Instant) -> BTreeSet<NodeId> {
+        let mut awaited = self.home_role.home.members_to_watch(now);
+        awaited.extend(self.downloaders().flat_map(Downloader::awaited_neighbours));
+        awaited.extend(self.requests.values().map(|request| request.to));
+        awaited.extend(self.turns.values().filter_map(UploadTurn::awaited_peer));
+        // Waiting neighbours send nothing, yet one answer shows that this node is not cut off.
+        if self.reachability.isolation.is_in_doubt() {
+            awaited.extend(
+                self.pulls
+                    .iter()
+                    .flat_map(|active| active.pull.session_peers()),
+            );
+        }
+        awaited.remove(&self.id);
+        let lateness = now.saturating_duration_since(self.next_pulse);
+        let homes = self.downloaders().filter_map(Downloader::home).collect();
+        let findings = self
+            .liveness
+            .pulse(&awaited, &homes, lateness, node_view, now);
+        self.outputs
+            .extend(findings.to_probe.into_iter().map(NodeOutput::Probe));
+        if findings.has_answer {
+            self.reachability.isolation.record_response();
+        }
+        findings.silent
     }
 
     /// Resumes the frequent pulses of a node that was idle.

@@ -131,21 +131,6 @@ impl Pull {
         }
     }
 
-    /// Handles a *pulse*, the periodic check of which members are alive. `filter_alive` receives
-    /// the members that the downloader waits for, and returns those that have sent a packet since
-    /// the last pulse.
-    pub(crate) fn handle_pulse<I>(
-        &mut self,
-        filter_alive: impl FnOnce(Vec<NodeId>) -> I,
-        now: Instant,
-    ) where
-        I: IntoIterator<Item = NodeId>,
-    {
-        for peer in filter_alive(self.downloader.awaited_members()) {
-            self.downloader.handle_alive(peer, now);
-        }
-    }
-
     /// Returns the progress to gossip, in quarters of the task's pieces, if the home has told this
     /// node to gossip it, and it has grown since it was last gossiped. The last quarter counts only
     /// once the blob is complete and has matched its digest (`is_verified`).

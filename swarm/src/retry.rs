@@ -259,10 +259,10 @@ impl RetryPolicy {
     }
 
     /// Returns whether the pull is waiting out a rate limit. It returns `false` for the pull's
-    /// first `times::SIGN_OF_LIFE`. The pull needs that time to learn of other members that began
-    /// to pull the blob along with it, and that may deliver the blob.
+    /// first moments, in which it learns of other members that began along with it, and that may
+    /// deliver the blob.
     pub(crate) fn waits_for_rate_limit(&self, now: Instant) -> bool {
-        let age_min = times::SIGN_OF_LIFE;
+        let age_min = Duration::from_millis(300);
         self.is_rate_limited
             && self.retry_at.is_some_and(|at| now < at)
             && now >= self.started_at + age_min

@@ -27,8 +27,8 @@
 //! - `partial_read` limits the pull to the pieces that readers want, if they do not want all. Such
 //!   a pull is a *partial read*.
 //! - `no_ranges` handles upstreams that ignore range requests.
-//! - [`fallback`] is the only module that decides that a reader has waited too long for the peers
-//!   or the home, and must get its piece from the upstream.
+//! - [`fallback`] decides that a reader has waited too long for the peers.
+//! - `expiry` ends the requests to silent and slow peers.
 //! - `stall` measures how long readers wait for pieces that a peer offers but does not deliver.
 //! - `alarm` schedules the next wake-up, and notices when a wake-up is late.
 //!
@@ -43,6 +43,7 @@
 
 pub mod action;
 mod alarm;
+mod expiry;
 pub mod fallback;
 mod imports;
 pub mod link;
@@ -59,8 +60,8 @@ mod unannounced;
 pub mod upstream_runs;
 pub(crate) mod upstream_trial;
 
-use std::collections::{BTreeMap, VecDeque};
-use std::time::Instant;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::time::{Duration, Instant};
 
 use darter_tracker::{
     Bitmap, ClientErrorRequest, ErrorKind, Geometry, LeaseId, LeaseState, NodeId, PieceIndex,
@@ -80,7 +81,6 @@ use self::trial_state::TrialState;
 use self::unannounced::UnannouncedPieces;
 use self::upstream_runs::UpstreamRuns;
 use crate::batch;
-use crate::silence::SilenceEstimator;
 use crate::times;
 use crate::tuning::Tuning;
 
@@ -108,8 +108,6 @@ pub struct Downloader {
     /// Whether the last trial has found the upstream far faster than the peers. It is `None` unless
     /// a result waits for `poll_upstream_won_trial` to take it.
     has_upstream_won_trial: Option<bool>,
-    /// How long each peer may be silent before this node's requests to it fail.
-    silence_timeouts: SilenceEstimator,
     unannounced: UnannouncedPieces,
     alarm: Alarm,
     actions: VecDeque<Action>,
@@ -171,7 +169,6 @@ impl Downloader {
             stalled: StalledPieces::default(),
             trial: TrialState::Idle,
             has_upstream_won_trial: None,
-            silence_timeouts: SilenceEstimator::default(),
             unannounced: UnannouncedPieces::default(),
             alarm: Alarm::new(now),
             actions: VecDeque::new(),
@@ -343,7 +340,7 @@ impl Downloader {
                 self.upstream_runs.apply_pause(paused, now);
                 self.open_sessions_with(&neighbours, now);
                 // The bounds keep a faulty home from causing a busy loop or stalling the pull.
-                let delay = retry_after.clamp(times::REPEAT_DELAY_MIN, times::GONE);
+                let delay = retry_after.clamp(times::REPEAT_DELAY_MIN, times::TIMEOUT);
                 // If the node's limit on runs kept the last call from asking for a lease, and now
                 // allows one, ask immediately.
                 let at_once =
@@ -411,52 +408,36 @@ impl Downloader {
         self.do_due_work(now);
     }
 
-    /// The members whose liveness matters: the home if a response is pending, neighbours with a
-    /// pending turn or piece, and members that were silent for so long that this node's requests to
-    /// them have timed out.
-    #[must_use]
-    pub(crate) fn awaited_members(&self) -> Vec<NodeId> {
-        let awaited_neighbours = self
-            .neighbours
-            .iter()
-            .filter(|(_, neighbour)| !neighbour.is_idle())
-            .map(|(peer, _)| *peer);
-        awaited_neighbours
-            .chain(self.link.awaited_home())
-            .chain(self.silence_timeouts.timed_out())
-            .collect()
+    /// The neighbours with a pending turn or piece.
+    pub(crate) fn awaited_neighbours(&self) -> impl Iterator<Item = NodeId> {
+        let neighbours = self.neighbours.iter();
+        neighbours.filter_map(|(peer, neighbour)| (!neighbour.is_idle()).then_some(*peer))
     }
 
-    /// Handles a sign of life from a member with a pending response.
-    pub(crate) fn handle_alive(&mut self, peer: NodeId, now: Instant) {
-        let neighbour_silent_since = self
-            .neighbours
-            .get_mut(&peer)
-            .and_then(|neighbour| neighbour.mark_alive(now));
-        // A *gap* is the time for which a peer has owed a response and sent nothing. If a sign of
-        // life ends a gap whose length is between `times::PULSE` and `times::GONE`, the timeouts
-        // for silence may grow (see the module `silence`). Several requests may have been waiting
-        // for this peer, and the gap starts with the earliest of those waits.
-        let gap_start = [
-            neighbour_silent_since,
-            self.link.mark_alive(peer, now),
-            self.silence_timeouts.take_last_seen_if_timed_out(peer),
-        ]
-        .into_iter()
-        .flatten()
-        .min();
-        if let Some(gap_start) = gap_start
-            && self
-                .silence_timeouts
-                .record_gap(peer, now.saturating_duration_since(gap_start), now)
-        {
-            // `record_gap` has returned true, so the timeout of any neighbour may have changed.
-            for (peer, neighbour) in &mut self.neighbours {
-                neighbour.set_silence_timeout(self.silence_timeouts.timeout(*peer, times::SILENCE));
-            }
+    /// Whether a request to a neighbour or to the upstream is open.
+    pub(crate) fn is_transferring(&self) -> bool {
+        !self.upstream_runs.is_idle() || self.awaited_neighbours().next().is_some()
+    }
+
+    /// Leaves the `silent` members, and adds `slack` to the deadlines for the others.
+    pub(crate) fn handle_pulse(
+        &mut self,
+        silent: &BTreeSet<NodeId>,
+        slack: Duration,
+        now: Instant,
+    ) {
+        self.stalled.slack = slack;
+        for member in silent {
+            self.link.leave_if_home(*member, now);
+            self.fail_requests_to(*member, ErrorKind::Silent, now);
         }
-        // The deadlines for silence have moved, so the next wake-up must be computed again.
-        self.alarm.invalidate_deadline();
+        self.expire_batches(now);
+        self.do_due_work(now);
+    }
+
+    /// Whether a home has failed, and no other has responded since.
+    pub(crate) fn has_home_failed(&self) -> bool {
+        self.link.has_home_failed
     }
 
     /// Handles the failure of the request to `peer` for the batch that starts at `piece`. `kind` is
@@ -591,12 +572,8 @@ impl Downloader {
                 }
             }
         }
-        // Expiry comes first, so that the pieces of expired requests can be requested again in this
-        // pass. The calls to the home (`drive_link`) come last, so that they describe the state
-        // after all other steps.
-        self.expire_requests(now);
+        // The calls to the home come last, so that they describe the state after all other steps.
         self.announce_pieces(now);
-        self.drive_exporter_sessions(now);
         self.drive_fallback(now);
         self.request_due_turns(now);
         self.drive_runs(now);
@@ -634,6 +611,8 @@ impl Downloader {
                 kind,
             };
             self.actions.push_back(Action::Blame { home, request });
+            // The home may know another holder.
+            self.link.pull_piece_calls.is_due_at_once = true;
         }
     }
 
@@ -650,10 +629,10 @@ impl Downloader {
         if self.is_complete() && self.unannounced.is_empty() {
             return latest_deadline;
         }
-        let request_deadlines = self
+        let backoff_ends = self
             .neighbours
             .values()
-            .flat_map(|neighbour| neighbour.deadlines(now));
+            .filter_map(|neighbour| neighbour.backoff_end(now));
         let fallback_deadlines = self
             .readers
             .waiting
@@ -666,10 +645,10 @@ impl Downloader {
         ]
         .into_iter()
         .flatten()
-        .chain(request_deadlines)
+        .chain(backoff_ends)
         .chain(fallback_deadlines)
         .chain(self.stalled.deadline(&self.tuning).filter(|at| *at > now))
-        .chain(self.link.deadlines(&self.silence_timeouts, now))
+        .chain(self.link.deadlines(now))
         .chain(self.upstream_runs.deadlines(now))
         .min()
         .unwrap_or(latest_deadline)

@@ -1,15 +1,8 @@
-//! The shared timeouts and intervals of the swarm. They form a scale, and each rule picks the step
-//! that fits it. The name and comment of a step describe its main use, and other rules use it only
-//! for its length.
+//! The shared timeouts and intervals of the swarm. They form a scale on which each step is at least
+//! 1.5 times the previous one, and each rule picks the step that fits it.
 //!
-//! Each step is at least 1.5 times the previous one, which keeps related events in order:
-//!
-//! - A live member sends a *sign of life* (any packet) before it would count as silent.
-//! - The requests to a silent member go to other members before it counts as gone.
-//! - The initial backoff after a failure ends before the failure is forgotten.
-//!
-//! Some durations are not on the scale, such as those that something outside the swarm dictates,
-//! and the batching delays in `tuning`.
+//! These are the values for an idle cluster. Whether a member is silent is measured (`liveness`),
+//! and the deadlines for members grow with that measurement.
 
 use std::time::Duration;
 
@@ -20,16 +13,10 @@ pub const POLL_INTERVAL_PER_MEMBER: Duration = Duration::from_millis(1);
 /// The minimum delay before a request or notification is repeated.
 pub const REPEAT_DELAY_MIN: Duration = Duration::from_millis(25);
 
-/// The interval at which a node checks for silent members and polls its home.
+/// The interval at which a node checks for silent members.
 pub const PULSE: Duration = Duration::from_millis(100);
 
-/// The interval at which a member sends keepalives to those that wait for its response.
-pub const SIGN_OF_LIFE: Duration = Duration::from_millis(300);
-
-/// A member counts as silent after sending nothing for this long, not even an acknowledgement,
-/// while it owes a response. The requests to it then go to other members. A timeout for a whole
-/// piece could not be this short: if four pieces of 1 MiB share a working 20 Mb/s link, each takes
-/// a second or more.
+/// How long it takes to find out that a member is silent.
 pub const SILENCE: Duration = Duration::from_millis(500);
 
 /// The initial backoff after a member fails. It doubles with each consecutive failure. It is
@@ -71,7 +58,6 @@ mod tests {
             POLL_INTERVAL_PER_MEMBER,
             REPEAT_DELAY_MIN,
             PULSE,
-            SIGN_OF_LIFE,
             SILENCE,
             BACKOFF,
             GONE,

@@ -29,7 +29,7 @@ pub enum OpeningFrame {
     Call(Call),
     /// A session for a task. Both sides send [`SessionFrame`]s until one ends it.
     Session(Offer),
-    /// Requests a turn. The response is a [`TurnReply`], possibly after some `Queued` frames.
+    /// Requests a turn. The response is a [`TurnReply`].
     ///
     /// Closing the stream gives up the turn. The piece itself is requested on another stream. A
     /// requester that uses the turn keeps this stream open until the piece has arrived. It may
@@ -60,11 +60,16 @@ pub enum OpeningFrame {
     Search {
         /// The task.
         task: TaskId,
-        /// Further members for the responder to ask.
+        /// Further members that the responder answers for, as their relay.
         members: Vec<NodeId>,
     },
+    /// Asks which tasks the responder may have, now and later. The response is
+    /// [`CatalogueFrame`]s.
+    Catalogue,
     /// Any request outside the data path. The response is [`AnswerFrame`]s.
     Question(EncodedQuestion),
+    /// Asks for a sign of life. The response is one empty frame.
+    Probe,
 }
 
 /// A question, whose type belongs to the crate that owns its subject.
@@ -91,6 +96,10 @@ pub enum AnswerFrame<A> {
 /// A frame of the response to [`OpeningFrame::Search`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SearchFrame {
+    /// A relay's first frame.
+    Relaying,
+    /// A relay now waits only for members that have been silent before.
+    ResponsiveMembersAnswered,
     /// A member has pieces of the task.
     Holder(Holder),
     /// A member's container runtime has the blob, and the member is verifying it. Sent once a
@@ -98,6 +107,15 @@ pub enum SearchFrame {
     Verifying,
     /// Nothing more follows.
     Done,
+}
+
+/// A frame of the response to [`OpeningFrame::Catalogue`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CatalogueFrame {
+    /// The first bytes of the BLAKE3 hashes of the IDs of further tasks.
+    pub keys: Vec<[u8; 4]>,
+    /// Whether the frames so far cover all that the responder has.
+    pub is_complete: bool,
 }
 
 /// A member's pieces of a task.
@@ -237,9 +255,6 @@ pub enum TurnReply {
     Busy,
     /// The sender has nothing of the task.
     NotCached,
-    /// The request is still queued. Sent periodically until the final response, so that waiting is
-    /// not mistaken for silence.
-    Queued,
 }
 
 /// The response to a piece request.
@@ -259,8 +274,8 @@ pub enum PieceReply {
     Busy,
     /// The sender does not have the piece.
     NotCached,
-    /// The request is still queued. Sent periodically until the final response, so that waiting is
-    /// not mistaken for silence.
+    /// The request still waits for a slot. Sent each second, so that the transport does not take
+    /// the connection for broken.
     Queued,
 }
 

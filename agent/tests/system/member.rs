@@ -361,13 +361,10 @@ pub(crate) async fn hear<T: DeserializeOwned>(stream: &mut PeerStream) -> Option
 
 /// Returns the next turn's ticket, or `None` if the peer does not hold the task.
 pub(crate) async fn ticket(line: &mut PeerStream) -> Option<u64> {
-    loop {
-        match hear(line).await {
-            Some(TurnReply::Turn { ticket, .. }) => return Some(ticket),
-            Some(TurnReply::Queued) => {}
-            Some(TurnReply::NotCached) => return None,
-            other => panic!("{other:?}"),
-        }
+    match hear(line).await {
+        Some(TurnReply::Turn { ticket, .. }) => Some(ticket),
+        Some(TurnReply::NotCached) => None,
+        other => panic!("{other:?}"),
     }
 }
 
@@ -501,6 +498,7 @@ impl Liar {
                 }
                 self.send_pieces(stream, remote, task, pieces).await?;
             }
+            Some(OpeningFrame::Catalogue | OpeningFrame::Probe) => {}
         }
         Ok(())
     }

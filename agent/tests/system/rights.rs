@@ -577,7 +577,10 @@ impl Eavesdropper {
                         OpeningFrame::RequestTurn { .. } | OpeningFrame::Batch { .. } => {
                             stream.send(&TurnReply::NotCached).await?
                         }
-                        OpeningFrame::Search { .. } | OpeningFrame::Question(_) => {}
+                        OpeningFrame::Search { .. }
+                        | OpeningFrame::Catalogue
+                        | OpeningFrame::Probe
+                        | OpeningFrame::Question(_) => {}
                     }
                     Ok(())
                 }

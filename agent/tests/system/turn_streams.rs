@@ -1,6 +1,7 @@
 //! Consecutive turns from one peer share a stream.
 
 use darter_demo::image::DemoBlob;
+use darter_swarm::times;
 use darter_swarm::tuning::Tuning;
 use darter_swarm::upload::TURNS_AHEAD;
 use darter_swarm::wire::{PieceReply, TurnFrame, TurnReply};
@@ -128,7 +129,8 @@ async fn a_refused_turn_leaves_the_previous_one_intact() {
     }
     // All turns are taken, so this request is queued. A member cannot be queued twice.
     let mut waits = given.line().await;
-    assert_eq!(hear(&mut waits).await, Some(TurnReply::Queued));
+    let early = tokio::time::timeout(times::SILENCE / 2, waits.receive::<TurnReply>());
+    assert!(early.await.is_err());
     let (line, offered) = &mut lines[0];
     line.send(&TurnFrame::RequestNextTurn {
         stored_piece_count: 0,

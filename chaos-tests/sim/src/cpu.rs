@@ -3,34 +3,12 @@
 //! A node is one thread. It handles its events in order, timers included, and only while it has a
 //! core. Only packets cost CPU time.
 
-use std::collections::VecDeque;
-
 use super::agenda::{MILLISECOND, Nanos};
 use super::event::{NodeNumber, SimEvent};
 use super::world::SimWorld;
 
 /// How long a node keeps a core while others wait. It is about the time slice of Linux.
 const SLICE: Nanos = 3 * MILLISECOND;
-
-/// The scheduler's state.
-#[derive(Default)]
-pub(crate) struct Scheduler {
-    busy_cores: u32,
-    waiting: VecDeque<NodeNumber>,
-}
-
-/// A node's thread.
-#[derive(Default)]
-pub(crate) struct Thread {
-    inbox: VecDeque<(Nanos, SimEvent)>,
-    /// Whether it has a core or waits for one.
-    is_runnable: bool,
-    slice_end: Nanos,
-    /// The CPU time that it has used.
-    pub(crate) used: Nanos,
-    /// The longest time for which an event has waited in the inbox.
-    pub(crate) lag: Nanos,
-}
 
 impl SimWorld {
     /// Queues an event until its node has a core.

@@ -12,9 +12,6 @@ use super::world::SimWorld;
 /// The time for gossip to reach all members.
 pub(crate) const GOSSIP: Nanos = 500 * MILLISECOND;
 
-/// The range of times that gossip takes to detect a death.
-pub(crate) const DETECTED: Range<Nanos> = 6 * SECOND..8 * SECOND;
-
 /// The same for a member that announces that it joins or leaves.
 const ANNOUNCED: Range<Nanos> = 50 * MILLISECOND..GOSSIP;
 
@@ -162,7 +159,7 @@ impl SimWorld {
         let now = self.instant();
         self.nodes[node as usize].gone.insert(other);
         self.with(node, |core, view| {
-            core.handle_member_down(name);
+            core.handle_member_down(name, view, now);
             core.handle_membership_change(view, now);
         });
     }

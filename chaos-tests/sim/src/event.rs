@@ -8,8 +8,8 @@ use darter_swarm::upload::TurnTicket;
 use darter_tracker::PieceRange;
 
 use super::agenda::Nanos;
+use super::connection::Packet;
 use super::links::FlowId;
-use super::packets::Packet;
 
 /// The index of a node.
 pub type NodeNumber = u32;

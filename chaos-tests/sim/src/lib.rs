@@ -22,9 +22,12 @@
 
 pub mod agenda;
 pub mod client;
+pub mod connection;
 mod cpu;
+mod cpu_state;
 pub mod disturb;
 pub mod event;
+pub mod faults;
 pub mod links;
 pub mod node;
 pub mod packets;

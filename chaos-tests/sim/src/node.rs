@@ -16,15 +16,15 @@ use rand::RngExt as _;
 use serde::Serialize;
 
 use super::agenda::{Nanos, SECOND, nanos};
+use super::connection::Packet;
 use super::disturb::GOSSIP;
 use super::event::{LayerNumber, NodeNumber, SimEvent};
-use super::packets::Packet;
 use super::plan::{self, Character};
 use super::registry::EXPIRY_WARNING;
 use super::world::{PACKET_BYTES, SimNode, SimRun, SimWorld};
 
 /// The timeout for an unanswered handshake.
-const HANDSHAKE_FAILS: Nanos = 3 * SECOND;
+const HANDSHAKE_FAILS: Nanos = 10 * SECOND;
 
 /// The size of a turn offer or its response, excluding the packet.
 const TURN_BYTES: u64 = 12;
@@ -140,9 +140,6 @@ impl SimWorld {
         message: NodeMessage,
     ) {
         self.record_received(node, from, Packet::Message);
-        if let NodeMessage::RequestTurn(_) | NodeMessage::WithdrawTurnRequest = message {
-            self.track_turn(node, from, layer, &message);
-        }
         if matches!(message, NodeMessage::RequestTurn(_))
             && self.nodes[node as usize].plan.character == Character::Lazy
         {
@@ -214,6 +211,7 @@ impl SimWorld {
                 }
                 self.after(latency, SimEvent::Have(node, layer, peers, pieces.into()));
             }
+            NodeOutput::Probe(to) => self.send_packet(node, plan::number(to), Packet::Probe),
             NodeOutput::GossipProgress(task, _, quarters) => {
                 let layer = self.layer_of(&task);
                 self.gossip[layer as usize].push((self.now + GOSSIP, node, quarters));
@@ -353,9 +351,6 @@ impl SimWorld {
                 self.after(HANDSHAKE_FAILS, SimEvent::NoHandshake(node, *number));
             }
             _ => {}
-        }
-        if let NodeMessage::Turn(..) | NodeMessage::NoTurn(_) = message {
-            self.track_turn(node, to, layer, &message);
         }
         self.record_sent(node, to, Packet::Message);
         self.send(bytes, SimEvent::Said(to, node, layer, message));

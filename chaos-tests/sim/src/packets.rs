@@ -3,61 +3,24 @@
 //!
 //! The durations are those of the agent's QUIC transport.
 
-use std::collections::BTreeSet;
-
-use darter_swarm::node::NodeMessage;
 use darter_swarm::times;
 
 use super::agenda::{MILLISECOND, Nanos, SECOND, nanos};
-use super::event::{LayerNumber, NodeNumber, SimEvent};
+use super::connection::{Connection, Packet};
+use super::event::{NodeNumber, SimEvent};
 use super::world::SimWorld;
 
 /// How long an acknowledgement waits for a packet that can carry it.
 const ACK_DELAY: Nanos = 25 * MILLISECOND;
 
 /// A connection without packets for this long gets a keepalive.
-const PING_AFTER: Nanos = 1500 * MILLISECOND;
+const PING_AFTER: Nanos = 10 * SECOND;
 
 /// A connection on which nothing has arrived for this long is dead.
-pub(crate) const IDLE: Nanos = 5 * SECOND;
+pub(crate) const IDLE: Nanos = 30 * SECOND;
 
 /// A connection without messages for this long is closed.
 const UNUSED: Nanos = 60 * SECOND;
-
-/// What a packet carries.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Packet {
-    /// A message.
-    Message,
-    /// Bytes of an upload. One packet per pulse stands for all of them.
-    Data,
-    /// Only a sign of life.
-    Keepalive,
-    /// Only an acknowledgement.
-    Ack,
-    /// The end of a dead connection.
-    Close,
-}
-
-/// One end of a connection.
-#[derive(Default)]
-pub(crate) struct Connection {
-    pub(crate) packets_received: u64,
-    sent_at: Nanos,
-    received_at: Nanos,
-    message_at: Nanos,
-    owes_ack: bool,
-    /// The layers for which the peer waits for a turn.
-    awaited_turns: BTreeSet<LayerNumber>,
-}
-
-impl Connection {
-    fn needs_keepalive(&self, now: Nanos) -> bool {
-        let is_awaited = !self.awaited_turns.is_empty();
-        is_awaited && now >= self.sent_at + nanos(times::SIGN_OF_LIFE)
-            || now >= self.sent_at.max(self.received_at) + PING_AFTER
-    }
-}
 
 impl SimWorld {
     /// Runs the timers of a node's connections, once per pulse.
@@ -75,7 +38,7 @@ impl SimWorld {
                 due.push((*peer, Packet::Data));
             } else if now >= connection.message_at + UNUSED {
                 return false;
-            } else if connection.needs_keepalive(now) {
+            } else if now >= connection.sent_at.max(connection.received_at) + PING_AFTER {
                 due.push((*peer, Packet::Keepalive));
             }
             true
@@ -97,7 +60,7 @@ impl SimWorld {
         }
     }
 
-    fn send_packet(&mut self, node: NodeNumber, to: NodeNumber, packet: Packet) {
+    pub(crate) fn send_packet(&mut self, node: NodeNumber, to: NodeNumber, packet: Packet) {
         self.record_sent(node, to, packet);
         self.send(0, SimEvent::Packet(to, node, packet));
     }
@@ -111,7 +74,8 @@ impl SimWorld {
         };
         (connection.sent_at, connection.owes_ack) = (now, false);
         self.peer_traffic.packets += 1;
-        self.peer_traffic.keepalives += u64::from(packet == Packet::Keepalive);
+        self.peer_traffic.keepalives +=
+            u64::from(matches!(packet, Packet::Keepalive | Packet::Probe));
         self.charge_packet(node);
     }
 
@@ -131,24 +95,6 @@ impl SimWorld {
         self.charge_packet(node);
     }
 
-    /// Tracks whether `requester` waits for a turn of `holder`, from a message of either.
-    pub(crate) fn track_turn(
-        &mut self,
-        holder: NodeNumber,
-        requester: NodeNumber,
-        layer: LayerNumber,
-        message: &NodeMessage,
-    ) {
-        let connections = &mut self.nodes[holder as usize].connections;
-        match (connections.get_mut(&requester), message) {
-            (Some(connection), NodeMessage::RequestTurn(_)) => {
-                connection.awaited_turns.insert(layer);
-            }
-            (Some(connection), _) => _ = connection.awaited_turns.remove(&layer),
-            (None, _) => {}
-        }
-    }
-
     /// Tells a node that its connection to a peer has died.
     pub(crate) fn disconnect(&mut self, node: NodeNumber, peer: NodeNumber) {
         self.nodes[node as usize].connections.remove(&peer);
@@ -158,7 +104,7 @@ impl SimWorld {
         self.with(node, |core, view| core.handle_disconnected(peer, view, now));
     }
 
-    /// Returns the connection that carries a packet. Only a message opens one.
+    /// Returns the connection that carries a packet. Only a message or a probe opens one.
     fn connection(
         &mut self,
         node: NodeNumber,
@@ -167,7 +113,7 @@ impl SimWorld {
     ) -> Option<&mut Connection> {
         self.scenario.cores.filter(|_| node != peer)?;
         let connections = &mut self.nodes[node as usize].connections;
-        if packet != Packet::Message {
+        if !matches!(packet, Packet::Message | Packet::Probe) {
             return connections.get_mut(&peer);
         }
         let connection = connections.entry(peer).or_insert_with(|| Connection {

@@ -1,6 +1,7 @@
 //! Small runs of the simulator.
 
 mod cold;
+mod connections;
 mod homes;
 mod loss;
 mod overload;
@@ -8,7 +9,6 @@ mod registries;
 mod rig;
 mod slow;
 mod warm;
-mod connections;
 mod zones;
 
 use std::time::Duration;

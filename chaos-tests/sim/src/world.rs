@@ -14,13 +14,12 @@ use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 
 use super::agenda::{Agenda, MILLISECOND, Nanos, nanos};
-use super::cpu::{Scheduler, Thread};
-use super::disturb::DETECTED;
+use super::connection::Connection;
+use super::cpu_state::{Scheduler, Thread};
 use super::event::{LayerNumber, NodeNumber, SimEvent};
+use super::faults::{DETECTED, RegistryFaults};
 use super::links::{FlowId, Links};
-use super::packets::Connection;
 use super::plan::{self, SimPlan};
-use super::registry::RegistryFaults;
 use super::report::SimCounters;
 use super::scenario::Scenario;
 

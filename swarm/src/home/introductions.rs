@@ -18,18 +18,18 @@ use rand::{Rng, RngExt as _};
 /// thousand have mostly slow neighbours and finish later than the rest.
 pub const DEGREE: usize = 20;
 
-/// The number of neighbours that a newcomer gets immediately in a swarm of more than `DEGREE_MAX`
-/// members. It gains the rest as later members are introduced to it. Once it has been registered
-/// for `times::SILENCE`, it is no longer a newcomer, and may get up to `DEGREE` at once.
-///
-/// If each newcomer got [`DEGREE`] neighbours at once, the earlier members would soon reach
-/// [`DEGREE_MAX`]. The next newcomer could then be introduced only to the most recent members. The
-/// graph would become a chain, and a piece would need many hops to cross it.
-pub const NEWCOMER_DEGREE: usize = DEGREE / 2;
+/// A blob has at least this many neighbours, however few its pieces.
+const DEGREE_MIN: usize = 4;
 
 /// A member with this many neighbours is not introduced further. Otherwise the first member would
 /// be everyone's neighbour.
 pub const DEGREE_MAX: usize = DEGREE + DEGREE / 2;
+
+/// The number of neighbours for a blob. Each costs a handshake, which a few pieces do not repay.
+#[must_use]
+pub fn degree(piece_count: usize) -> usize {
+    (piece_count / 3).clamp(DEGREE_MIN, DEGREE)
+}
 
 /// A zone's number. The members without a configured zone all have the number 0.
 pub type Zone = u16;

@@ -1,9 +1,9 @@
 //! The leases of one task. They assign runs to fetchers so that each piece is fetched from the
 //! registry once.
 //!
-//! A piece of a lease is *outstanding* until a member has told the home that it has the piece. A
-//! fetcher counts as silent once it has shown no sign of life for the timeout that `silence`
-//! estimates for it, which is at least `times::SILENCE`.
+//! A piece of a lease is *outstanding* until a member has told the home that it has the piece.
+
+mod rivalry;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -12,7 +12,6 @@ use darter_tracker::{
     Bitmap, Geometry, Lease, LeaseId, NodeId, PieceIndex, PieceRange, UpstreamKey,
 };
 
-use crate::silence::SilenceEstimator;
 use crate::speedup::{self, Speedup};
 use crate::times;
 use crate::tuning::Tuning;
@@ -47,7 +46,12 @@ pub struct Leases {
     active: BTreeMap<LeaseId, ActiveLease>,
     /// When the first lease was granted.
     first_granted_at: Option<Instant>,
-    silence: SilenceEstimator,
+    /// The node's `Liveness::slack`.
+    pub(super) slack: Duration,
+    /// The only member that has had a lease so far.
+    only_fetcher: Option<NodeId>,
+    /// The pieces per second of each member's fastest run.
+    best_rates: BTreeMap<NodeId, f64>,
     /// Measures whether concurrent runs are faster together than a single one.
     speedup: Speedup,
     /// Whether the upstream has asked any fetcher for a pause.
@@ -66,8 +70,9 @@ struct ActiveLease {
     /// When the fetcher last completed a piece of the run. Until its first piece, this is
     /// `granted_at`.
     last_piece_at: Instant,
-    /// The fetcher's last sign of life.
-    last_seen: Instant,
+    first_piece_at: Option<Instant>,
+    /// The other member with the fastest run during this one, and its pieces per second.
+    rival: Option<(NodeId, f64)>,
     /// Whether the run had started before this lease, under another home's lease or without one.
     run_predates_lease: bool,
     /// Whether the fetcher reads the whole blob in one response, because its registry serves no
@@ -85,26 +90,19 @@ impl Leases {
             tuning,
             active: BTreeMap::new(),
             first_granted_at: None,
-            silence: SilenceEstimator::default(),
+            slack: Duration::ZERO,
+            only_fetcher: None,
+            best_rates: BTreeMap::new(),
             speedup: Speedup::default(),
             was_pause_requested: false,
         }
     }
 
-    /// Expires leases whose fetcher is silent or has made no progress for [`times::TIMEOUT`].
-    /// Fetchers renew their leases while bytes arrive, so a slow registry does not cost them the
-    /// lease.
+    /// Expires the leases that have made no progress for [`times::TIMEOUT`]. Fetchers renew their
+    /// leases while bytes arrive, so a slow registry does not cost them the lease.
     pub fn expire(&mut self, now: Instant) {
-        self.silence.prune(now);
         self.active.retain(|_, lease| {
-            let since = |at: Instant| now.saturating_duration_since(at);
-            let is_silent =
-                since(lease.last_seen) >= self.silence.timeout(lease.fetcher, times::SILENCE);
-            let is_valid = since(lease.renewed_at) < times::TIMEOUT && !is_silent;
-            if is_silent {
-                self.silence
-                    .record_timeout(lease.fetcher, lease.last_seen, now);
-            }
+            let is_valid = now < lease.renewed_at + times::TIMEOUT + self.slack;
             if !is_valid {
                 tracing::debug!(to = %lease.fetcher, open = lease.outstanding.count(), "lease expired");
             }
@@ -170,40 +168,9 @@ impl Leases {
         stuck.map(|lease| lease.fetcher)
     }
 
-    /// Whether `node` counts as silent, given its last sign of life.
-    #[must_use]
-    pub fn is_silent(&self, node: NodeId, last_seen: Instant, now: Instant) -> bool {
-        now.saturating_duration_since(last_seen) >= self.silence.timeout(node, times::SILENCE)
-    }
-
-    /// Records a sign of life from `node`.
-    pub fn mark_alive(&mut self, node: NodeId, now: Instant) {
-        // `silence` adapts its timeouts to the gaps between signs of life, so the time of the
-        // previous sign is needed. That time is in the leases of `node`, or in `silence` if those
-        // leases have expired because `node` was silent.
-        let mut previously_seen = self.silence.take_last_seen_if_timed_out(node);
-        for lease in self
-            .active
-            .values_mut()
-            .filter(|lease| lease.fetcher == node)
-        {
-            previously_seen =
-                previously_seen.max(Some(std::mem::replace(&mut lease.last_seen, now)));
-        }
-        if let Some(previously_seen) = previously_seen {
-            self.silence
-                .record_gap(node, now.saturating_duration_since(previously_seen), now);
-        }
-    }
-
     /// The members that have a lease.
     pub fn fetchers(&self) -> impl Iterator<Item = NodeId> + '_ {
         self.active.values().map(|lease| lease.fetcher)
-    }
-
-    /// The members whose liveness matters: fetchers, and former fetchers that timed out as silent.
-    pub fn members_to_watch(&self) -> impl Iterator<Item = NodeId> + '_ {
-        self.fetchers().chain(self.silence.timed_out())
     }
 
     /// The outstanding pieces of each lease.
@@ -215,6 +182,20 @@ impl Leases {
     #[must_use]
     pub fn run_count(&self) -> usize {
         self.active.len()
+    }
+
+    /// The number of runs. If one member has had all leases, at most `share` of them count, because
+    /// it may be the slowest of all.
+    #[must_use]
+    pub fn run_count_within_share(&self, share: usize) -> usize {
+        match self.only_fetcher {
+            Some(_) => self.run_count().min(share),
+            None => self.run_count(),
+        }
+    }
+
+    fn run_count_of(&self, node: NodeId) -> usize {
+        self.fetchers().filter(|fetcher| *fetcher == node).count()
     }
 
     /// Whether several runs have been at least twice as fast together as the fastest single run
@@ -229,21 +210,6 @@ impl Leases {
     /// reduces its runs by itself (`concurrency`).
     pub fn stop_raising_concurrency(&mut self) {
         self.was_pause_requested = true;
-    }
-
-    /// Returns the longest delay after which a member that got no lease should ask again, because
-    /// the limit on concurrent runs may have risen by then. Returns `None` if no rise is expected.
-    /// The limit rises when concurrent runs prove faster than a single one. That shows early in a
-    /// download, so a rise becomes less likely as time passes. The delay therefore grows with the
-    /// age of the first lease.
-    #[must_use]
-    pub fn retry_delay_max(&self, now: Instant) -> Option<Duration> {
-        // The limit can rise to at most `fetchers_max`, which counts runs and not members.
-        if self.was_pause_requested || !(1..self.tuning.fetchers_max).contains(&self.active.len()) {
-            return None;
-        }
-        let age = now.saturating_duration_since(self.first_granted_at?);
-        Some((age / 4).max(times::REPEAT_DELAY_MIN))
     }
 
     /// Whether the first fetcher should still fetch alone. The caller must also check that no
@@ -288,6 +254,8 @@ impl Leases {
         for piece in pieces.iter() {
             outstanding.insert(piece);
         }
+        let is_only_fetcher = self.first_granted_at.is_none() || self.only_fetcher == Some(node);
+        self.only_fetcher = is_only_fetcher.then_some(node);
         self.first_granted_at.get_or_insert(now);
         self.active.insert(
             id,
@@ -298,7 +266,8 @@ impl Leases {
                 delivered_piece_count: 0,
                 renewed_at: now,
                 last_piece_at: now,
-                last_seen: now,
+                first_piece_at: None,
+                rival: None,
                 run_predates_lease: false,
                 reads_whole_blob: false,
                 awaited_registry: None,
@@ -357,7 +326,6 @@ impl Leases {
     /// Records progress on `node`'s lease. Returns `None` if the lease has ended, or belongs to
     /// another member.
     pub fn renew(&mut self, id: LeaseId, node: NodeId, now: Instant) -> Option<()> {
-        self.mark_alive(node, now);
         let lease = self
             .active
             .get_mut(&id)
@@ -372,9 +340,11 @@ impl Leases {
         for lease in self.active.values_mut() {
             if lease.outstanding.remove(piece) && lease.fetcher == node {
                 lease.last_piece_at = now;
+                lease.first_piece_at.get_or_insert(now);
                 lease.delivered_piece_count += 1;
             }
         }
+        self.record_as_rival(node, now);
         // The rate of a run that has begun before its lease is unknown.
         let measured = self
             .active

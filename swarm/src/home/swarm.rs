@@ -1,11 +1,11 @@
 //! The home's view of one task's members. `neighbours` makes introductions, `holders` names the
-//! members that have a piece, and `leasing` grants leases. `placement` records each member's zone,
+//! members that have a piece, and `leasing` grants leases. `polling` spaces the calls of waiting members. `placement` records each member's zone,
 //! and `zones` counts the members and pieces in each zone. `imports` brings pieces into zones, and
 //! `exporters` chooses whom they come from. `blame` handles complaints, and `bridge` coordinates
 //! with other homes of the same task.
 //!
 //! A *complaint* is a member's report that a peer has failed to deliver to it. A *holder* of a
-//! piece is a member that has it. A *sign of life* is any packet or call from a member. A *banned*
+//! piece is a member that has it. A *banned*
 //! member is one that the home names to nobody, because of the complaints against it.
 
 mod blame;
@@ -16,6 +16,7 @@ mod imports;
 mod leasing;
 mod neighbours;
 mod placement;
+mod polling;
 mod zones;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -41,7 +42,7 @@ use crate::wire::Holder;
 /// Limit on members per task. It exceeds any supported cluster size.
 pub const MEMBERS_MAX: usize = 16_384;
 
-/// The number of members that announce a task by gossip. These *advertisers* retain the blob even
+/// The number of members that announce a task by gossip, besides one for each further zone. These *advertisers* retain the blob even
 /// if other members drop their copies. If all holders announced it, gossip would grow with the
 /// cluster.
 pub const ADVERTISERS_MAX: usize = 3;
@@ -108,8 +109,12 @@ struct MemberState {
     /// any stall, it says whether the member has registered at all. It is false for a holder that
     /// only `learn_holder` has added.
     has_registered_since_stall: bool,
-    /// The member's last observed sign of life.
+    /// When the member last called, or was watched and not silent.
     last_seen: Option<Instant>,
+    /// Whether the member was watched and silent at the last pulse, and has not called since.
+    is_silent: bool,
+    /// The delay that the member was last given for its next call.
+    retry_after: Duration,
     /// The member's urgent piece, if the member reports that no neighbour delivers it, and when the
     /// member first reported that.
     overdue: Option<(PieceIndex, Instant)>,
@@ -122,9 +127,12 @@ impl MemberState {
         self.have.as_ref().is_some_and(Bitmap::is_full)
     }
 
-    /// Whether the member lacks pieces and has shown a sign of life within the last `times::GONE`.
+    /// Whether the member lacks pieces and keeps calling.
     fn is_pulling(&self, now: Instant) -> bool {
-        !self.is_complete() && self.last_seen.is_some_and(|at| now < at + times::GONE)
+        !self.is_complete()
+            && self
+                .last_seen
+                .is_some_and(|at| now < at + self.retry_after + times::GONE)
     }
 }
 
@@ -165,9 +173,7 @@ impl Swarm {
             .for_each(|member| member.has_registered_since_stall = false);
     }
 
-    /// The members whose signs of life the home must watch: fetchers, former fetchers that have
-    /// fallen silent, and the members against which there is a complaint younger than
-    /// `times::FORGET_AFTER`.
+    /// The fetchers, and the members against which there is a fresh complaint.
     pub(super) fn members_to_watch(&self, now: Instant) -> impl Iterator<Item = NodeId> + '_ {
         let has_complaint = move |node: &NodeId| {
             let member = self.members.get(node);
@@ -179,15 +185,32 @@ impl Swarm {
             })
         };
         self.leases
-            .members_to_watch()
+            .fetchers()
             .chain(self.blamed.iter().copied().filter(has_complaint))
     }
 
-    /// Records a sign of life from `node`.
-    pub(super) fn mark_alive(&mut self, node: NodeId, now: Instant) {
-        self.leases.mark_alive(node, now);
+    /// Takes the leases of the `silent` members.
+    pub(super) fn handle_pulse(
+        &mut self,
+        silent: &BTreeSet<NodeId>,
+        slack: Duration,
+        now: Instant,
+    ) {
+        self.leases.slack = slack;
+        for node in Vec::from_iter(self.members_to_watch(now)) {
+            if !silent.contains(&node) {
+                self.mark_alive(node, now);
+            } else if let Some(member) = self.members.get_mut(&node) {
+                member.is_silent = true;
+                self.leases.release_all(node);
+            }
+        }
+    }
+
+    fn mark_alive(&mut self, node: NodeId, now: Instant) {
         if let Some(member) = self.members.get_mut(&node) {
             member.last_seen = Some(now);
+            member.is_silent = false;
         }
     }
 
@@ -260,6 +283,7 @@ impl Swarm {
         member.knows_of_other_zones = false;
         member.neighbours_sent_at = None;
         member.last_seen = Some(now);
+        member.is_silent = false;
         member.registered_at.get_or_insert(now);
         member.overdue = None;
         member.blamed_by.clear();
@@ -349,6 +373,7 @@ impl Swarm {
         }
         // This blames a fetcher that has the caller's urgent piece, but does not pass it on.
         self.detect_withholding(from, request, now);
+        self.ban_overtaken_fetchers(now);
         // These are not named to the caller: itself, those that have failed it, and banned members.
         let hidden_members = self.members_hidden_from(from, now);
         if let Some(member) = self.members.get_mut(&from) {
@@ -431,7 +456,7 @@ impl Swarm {
         };
         let pause = pause.filter(|_| !request_with_zone.as_ref().is_some_and(awaits_imports));
         let retry_after = self
-            .retry_after(now)
+            .next_call_delay(from, now, rng)
             .max(pause.map_or(Duration::ZERO, |pause| pause.left));
         let neighbours = self.introduce(from, now, rng);
         Ok(PullPieceResponse::Wait {
@@ -735,6 +760,7 @@ impl Swarm {
         self.tuning
             .withhold_timeout_min
             .max(self.spread_time * (PIECES_SERVED_AHEAD_MAX / 2))
+            + self.leases.slack
     }
 
     pub(super) fn members_with(&self, piece: PieceIndex) -> impl Iterator<Item = NodeId> + '_ {
@@ -752,9 +778,12 @@ impl Swarm {
     }
 
     /// Returns whether `node` announces the task by gossip. It becomes an advertiser if there are
-    /// fewer than [`ADVERTISERS_MAX`].
+    /// fewer than [`ADVERTISERS_MAX`], or if its zone has none, whose later members would then
+    /// import the blob again.
     fn choose_advertiser(&mut self, node: NodeId) -> bool {
-        if self.advertisers.len() < ADVERTISERS_MAX {
+        let zone_of = |node: &NodeId| self.members.get(node).map(|member| member.zone);
+        let mut zones = self.advertisers.iter().map(zone_of);
+        if self.advertisers.len() < ADVERTISERS_MAX || !zones.any(|zone| zone == zone_of(&node)) {
             self.advertisers.insert(node);
         }
         self.advertisers.contains(&node)

@@ -13,9 +13,6 @@ impl Swarm {
     /// Blames the fetcher that withholds the piece that a client of `requester` is waiting for.
     /// Without this, the home would keep naming that fetcher as the piece's holder, and never lease
     /// the piece again.
-    ///
-    /// This files two complaints, one for `requester` and one for this home. Two are enough: the
-    /// fetcher is no longer named as a holder, and pieces that only it holds are leased again.
     pub(super) fn detect_withholding(
         &mut self,
         requester: NodeId,
@@ -57,13 +54,6 @@ impl Swarm {
             .find(|member| *member != requester && !banned.contains(member));
         let Some(fetcher) = fetcher else { return };
         tracing::debug!(keeper = %fetcher, piece = piece.0, "a fetcher is withholding a piece");
-        // The complaints are not marked as being about mere silence, because such a complaint would
-        // not count while this home sees the fetcher alive.
-        let is_mere_silence = false;
-        self.blame(fetcher, requester, is_mere_silence, now);
-        // The home's own complaint names the fetcher as its complainant. No other complaint does,
-        // since no member can complain about itself.
-        let complainant = fetcher;
-        self.blame(fetcher, complainant, is_mere_silence, now);
+        self.ban(fetcher, requester, now);
     }
 }

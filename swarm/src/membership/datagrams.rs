@@ -79,10 +79,15 @@ impl Datagrams {
     }
 
     /// Seals and queues a request for UDP. It is repeated over TCP unless a response arrives over
-    /// UDP within `fallback::UDP_WAIT`.
-    pub(super) fn send_with_tcp_retry(&mut self, to: SocketAddr, plaintext: Vec<u8>, now: Instant) {
+    /// UDP before `repeat_at`.
+    pub(super) fn send_with_tcp_retry(
+        &mut self,
+        to: SocketAddr,
+        plaintext: Vec<u8>,
+        repeat_at: Instant,
+    ) {
         self.seal_and_queue(Transport::Udp, to, &plaintext);
-        self.fallback.record_request(to, plaintext, now);
+        self.fallback.record_request(to, plaintext, repeat_at);
     }
 
     /// Repeats over TCP the requests whose responses are overdue. They are sealed anew, since the

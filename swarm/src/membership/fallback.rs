@@ -118,9 +118,13 @@ impl GossipTcpFallback {
     }
 
     /// Records a request that was sent over UDP.
-    pub(super) fn record_request(&mut self, to: SocketAddr, plaintext: Vec<u8>, now: Instant) {
+    pub(super) fn record_request(
+        &mut self,
+        to: SocketAddr,
+        plaintext: Vec<u8>,
+        repeat_at: Instant,
+    ) {
         if self.pending_requests.len() < PENDING_REQUESTS_MAX {
-            let repeat_at = now + UDP_WAIT;
             self.pending_requests.push_back(PendingRequest {
                 repeat_at,
                 to,

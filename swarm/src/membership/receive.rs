@@ -111,6 +111,10 @@ impl Membership {
         let mut after_header = plaintext;
         let header: Header<SwimIdentity> = PostcardCodec.decode_header(&mut after_header).ok()?;
         let advertised_address = foca::Identity::addr(&header.src);
+        // An answer over TCP is late because its request has first waited for UDP.
+        if self.datagrams.fallback.last_datagram_came_over_udp() {
+            self.local_health.record_received(&header.message, now);
+        }
         let fallback = &mut self.datagrams.fallback;
         // The transport on which responses arrive shows whether UDP works.
         fallback.record_message(advertised_address, &header.message, now);

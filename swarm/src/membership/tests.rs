@@ -50,6 +50,38 @@ fn a_death_is_detected_within_twelve_seconds() {
 }
 
 #[test]
+fn a_starved_cluster_loses_nobody_and_gets_no_louder() {
+    let mut network = started(40, 11);
+    network.run_for(secs(30));
+    network.take_sent_bytes_max();
+    network.run_for(secs(60));
+    let calm_bytes = network.take_sent_bytes_max();
+    network.clear_news();
+
+    network.lag_max = secs(1);
+    // The suspicions of the first moments take a while to die down.
+    network.run_for(secs(120));
+    network.take_sent_bytes_max();
+    network.run_for(secs(60));
+    let starved_bytes = network.take_sent_bytes_max();
+    assert!(
+        starved_bytes <= calm_bytes,
+        "{starved_bytes} > {calm_bytes}"
+    );
+    let mut news = (0..40).flat_map(|number| network.news(number));
+    assert!(!news.any(|event| matches!(event, MembershipEvent::Down(_))));
+
+    network.lag_max = Duration::ZERO;
+    network.run_for(secs(60));
+    network.kill(7);
+    assert!(
+        network
+            .run_until(secs(12), VirtualNetwork::is_complete)
+            .is_some()
+    );
+}
+
+#[test]
 fn a_departure_spreads_within_two_seconds() {
     for (count, seed) in [(2, 7), (20, 8), (100, 9)] {
         let mut network = started(count, seed);

@@ -4,7 +4,7 @@
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use foca::Timer;
 
@@ -43,6 +43,13 @@ impl Timers {
             return None;
         }
         self.heap.pop().map(|Reverse((_, timer, _))| timer)
+    }
+
+    pub(super) fn postpone_all(&mut self, delay: Duration) {
+        let timers = std::mem::take(&mut self.heap).into_iter();
+        let postpone =
+            |Reverse((deadline, timer, number))| Reverse((deadline + delay, timer, number));
+        self.heap = timers.map(postpone).collect();
     }
 
     /// The earliest deadline.

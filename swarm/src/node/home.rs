@@ -11,9 +11,10 @@
 //! `Node::home_role` has the searches, the delayed calls and the `Home`. The `Home` has a `Swarm`
 //! for each task.
 
-use std::time::Instant;
+use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
 
-use darter_tracker::{Geometry, NodeId, PullPieceResponse, TaskId};
+use darter_tracker::{Geometry, NodeId, TaskId};
 
 use super::Node;
 use super::home_role::{DelayedCall, HomeRole};
@@ -23,6 +24,7 @@ use super::unanswered_request::RequestKind;
 use super::view::{NodeView, StoredBlob};
 use crate::home::Home;
 use crate::home::swarm::Swarm;
+use crate::liveness::TIMEOUT_MIN;
 use crate::times;
 use crate::wire::{Call, Holder, Reply};
 
@@ -65,7 +67,14 @@ impl Node {
         }
         // A PullPiece wants pieces, and so does the Register of a member that lacks some.
         if let Some((task, geometry)) = self.home_role.task_wanted_by_caller(&call) {
-            self.search_if_needed(from, task, geometry, node_view, now);
+            // After a failover, the readers have waited already, and the last home will not answer.
+            let has_moved = matches!(&call, Call::Register(request) if request.moved);
+            let wait = if has_moved {
+                TIMEOUT_MIN
+            } else {
+                times::SILENCE
+            };
+            self.search_if_needed(from, task, geometry, wait, node_view, now);
             // `runs` are the runs that the member is already fetching from the upstream. Delaying
             // its lease would only interrupt that download, so leases stop waiting for the members
             // to answer the search. The search above is still needed: the member may be fetching
@@ -107,7 +116,8 @@ impl Node {
     }
 
     /// Handles gossip that a member has died or left.
-    pub fn handle_member_down(&mut self, member: NodeId) {
+    pub fn handle_member_down(&mut self, member: NodeId, node_view: &dyn NodeView, now: Instant) {
+        self.handle_disconnected(member, node_view, now);
         let HomeRole { home, searches, .. } = &mut self.home_role;
         // The home is about to forget this member's pieces. The member may return with them, and a
         // new search would then find them. So the last search result is invalidated for each task
@@ -126,6 +136,7 @@ impl Node {
         from: NodeId,
         task: TaskId,
         geometry: Geometry,
+        wait: Duration,
         node_view: &dyn NodeView,
         now: Instant,
     ) {
@@ -137,7 +148,7 @@ impl Node {
         if node_view.member_count() < 2 || !searches.may_begin(&task, now) || can_members_supply() {
             return;
         }
-        searches.begin(task, geometry, now);
+        searches.begin(task, geometry, wait + self.liveness.slack(), now);
         self.outputs
             .push_back(NodeOutput::Search { task, caller: from });
     }
@@ -155,8 +166,6 @@ impl Node {
             self.add_self_as_holder(request.task, node_view, now);
         }
         let HomeRole { home, searches, .. } = &mut self.home_role;
-        // This is set for a PullPiece that gets no lease because of a search.
-        let mut task_awaiting_search = None;
         // This is set for a call that may show that `from` now has all pieces.
         let mut maybe_completed_task = None;
         match &mut call {
@@ -172,15 +181,15 @@ impl Node {
             }
             Call::PullPiece(request) if searches.must_leases_wait(&request.task, now) => {
                 request.can_fetch = false;
-                task_awaiting_search = Some(request.task);
             }
             Call::ReportPiece(request) => {
                 maybe_completed_task = Some(request.task);
                 match request.lease {
-                    // The member gives back the rest of its lease, which suggests that the upstream
-                    // fails. Only a holder can then supply the blob, so leases wait for a running
-                    // search until `times::GONE` after its start.
-                    Some(_) if request.release => searches.record_unfinished_lease(&request.task),
+                    // A lease that comes back without a piece suggests that the upstream fails, so
+                    // that only a holder can supply the blob.
+                    Some(_) if request.release && request.pieces.is_empty() => {
+                        searches.record_unfinished_lease(&request.task)
+                    }
                     // The member is fetching already, so leases stop waiting for the search.
                     Some(_) => searches.record_upstream_fetch(request.task, now),
                     None => {}
@@ -188,20 +197,7 @@ impl Node {
             }
             _ => {}
         }
-        let mut reply = home.answer(from, call, now);
-        // A member that got no lease because of a search is told to call again after one
-        // millisecond per member of the swarm. The search may end at any moment, and this delay
-        // still bounds the rate of calls. While the upstream is paused, the reply keeps its own
-        // delay.
-        if let Some(swarm) = task_awaiting_search.and_then(|task| home.swarm(&task))
-            && let Reply::PullPiece(PullPieceResponse::Wait {
-                retry_after,
-                paused: None,
-                ..
-            }) = &mut reply
-        {
-            *retry_after = times::POLL_INTERVAL_PER_MEMBER * swarm.member_count() as u32;
-        }
+        let reply = home.answer(from, call, now);
         // `MemberCompleted` lets this node, if it is a seed, download and store the blob too.
         let completed = maybe_completed_task.and_then(|task| {
             let swarm = home
@@ -233,29 +229,24 @@ impl Node {
     }
 
     /// Does the home's periodic work: answers the calls that have been delayed for `times::PULSE`,
-    /// and tells the home which members have sent packets. Returns whether the home needs frequent
+    /// and tells the home which members are silent. Returns whether the home needs frequent
     /// pulses, because it watches a member or a call is still delayed. A home *watches* the members
     /// whose silence would matter, such as those with a lease.
-    pub(super) fn pulse_home(&mut self, node_view: &dyn NodeView, now: Instant) -> bool {
-        // A call is answered at the first pulse at which it has waited for `times::PULSE`, even if
-        // its search still runs. If it waited much longer, its caller would conclude that this home
-        // is silent.
+    pub(super) fn pulse_home(
+        &mut self,
+        silent: &BTreeSet<NodeId>,
+        node_view: &dyn NodeView,
+        now: Instant,
+    ) -> bool {
         self.answer_delayed(
             |call| now >= call.received_at + times::PULSE,
             node_view,
             now,
         );
         self.home_role.searches.expire(now);
-        let HomeRole {
-            home,
-            packet_counts,
-            ..
-        } = &mut self.home_role;
-        let watched = home.members_to_watch(now);
-        let watches_members = !watched.is_empty();
-        let heard_since_last_pulse = packet_counts
-            .poll_active_members(watched, |node| node_view.packets_received_from(node));
-        home.handle_pulse(heard_since_last_pulse, now);
+        let home = &mut self.home_role.home;
+        home.handle_pulse(silent, self.liveness.slack(), now);
+        let watches_members = !home.members_to_watch(now).is_empty();
         self.send_updates(node_view, now);
         watches_members || !self.home_role.calls_awaiting_search.is_empty()
     }

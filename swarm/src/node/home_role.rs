@@ -7,7 +7,6 @@ use darter_tracker::{Bitmap, Geometry, NodeId, TaskId};
 use super::message::RequestNumber;
 use super::search::Searches;
 use crate::home::Home;
-use crate::liveness::PacketCounts;
 use crate::tuning::Tuning;
 use crate::wire::Call;
 
@@ -16,9 +15,6 @@ use crate::wire::Call;
 #[derive(Debug)]
 pub(super) struct HomeRole {
     pub(super) home: Home,
-    /// The number of packets received from each member that the home watches for silence, such as
-    /// those with a lease. A rising count shows that the member is alive.
-    pub(super) packet_counts: PacketCounts,
     pub(super) searches: Searches,
     /// The calls that wait for a search, oldest first.
     pub(super) calls_awaiting_search: Vec<DelayedCall>,
@@ -41,7 +37,6 @@ impl HomeRole {
         home.set_tuning(tuning);
         Self {
             home,
-            packet_counts: PacketCounts::default(),
             searches: Searches::default(),
             calls_awaiting_search: Vec::new(),
         }

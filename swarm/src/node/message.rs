@@ -81,6 +81,8 @@ pub enum NodeOutput {
         /// The new pieces.
         pieces: Vec<PieceRange>,
     },
+    /// Send the member anything that makes it send a packet back.
+    Probe(NodeId),
     /// Gossip how much of a task this node has, in quarters (0 to 4).
     GossipProgress(TaskId, Geometry, u8),
     /// Ask the members for the holders of a task, and report to `Node::handle_search_progress`.

@@ -14,7 +14,6 @@ use super::message::{NodeMessage, NodeOutput};
 use super::unanswered_request::RequestKind;
 use super::view::NodeView;
 use crate::home::Home;
-use crate::liveness::PacketCounts;
 use crate::pull::Pull;
 use crate::retry::{ClientAndNeighbourStatus, GiveUpReason};
 use crate::task::{Action, Downloader, UpstreamFallbackReason};
@@ -93,9 +92,6 @@ pub(super) struct ActivePull {
     pub(super) wake_at: Instant,
     /// The time of the first membership change that the pull's list of homes does not reflect.
     pub(super) homes_stale_since: Option<Instant>,
-    /// The number of packets that had arrived by the last pulse from each member that owed the pull
-    /// a response.
-    packet_counts: PacketCounts,
     /// The two keys from [`PullStart`]. The pull shares a limit on its concurrent runs with all
     /// pulls of `upstream`. If the upstream rate-limits only the pull's credentials, the pulls of
     /// `upstream_and_credentials` get a limit of their own (`node::upstreams`).
@@ -166,7 +162,6 @@ impl Node {
             pieces_no_neighbour_has: UnsharedPieces::default(),
             wake_at: now,
             homes_stale_since: None,
-            packet_counts: PacketCounts::default(),
             upstream: start.upstream,
             upstream_and_credentials: start.upstream_and_credentials,
             run_count_told_to_pulls: 0,
@@ -174,7 +169,7 @@ impl Node {
             private_home: None,
         });
         if is_isolated {
-            self.count_isolation_fallback(start.task);
+            self.count_fallback(start.task, UpstreamFallbackReason::Isolated);
         }
         let mut changed_pulls = self.resume_pulls_within_run_limits(now);
         let new_pull_index = self.pulls.len() - 1;
@@ -289,29 +284,23 @@ impl Node {
         self.gossip_progress(task, geometry, pull.poll_quarters_to_gossip(is_whole));
     }
 
-    /// Runs at each pulse, the node's periodic tick. Tells each pull which of the members that owe
-    /// it a response have sent a packet, which peers have delivered pieces to the node's other
-    /// pulls, and whether an isolation has begun or ended.
-    pub(super) fn pulse_pulls(&mut self, node_view: &dyn NodeView, now: Instant) {
+    /// Tells each pull which members are silent, which peers have delivered pieces to the node's
+    /// other pulls, and whether an isolation has begun or ended.
+    pub(super) fn pulse_pulls(
+        &mut self,
+        silent: &BTreeSet<NodeId>,
+        node_view: &dyn NodeView,
+        now: Instant,
+    ) {
+        let slack = self.liveness.slack();
         let is_isolated = self.reachability.isolation.is_isolated(now);
         let deliveries = std::mem::take(&mut self.senders_since_pulse);
         for index in 0..self.pulls.len() {
             let active = &mut self.pulls[index];
             if let Some(home) = &mut active.private_home {
-                // The empty list is that of the members that have shown a sign of life. A private
-                // home has no member but this node.
-                home.handle_pulse([], now);
+                home.handle_pulse(silent, slack, now);
             }
-            let packet_counts = &mut active.packet_counts;
-            // `awaited` has the members that owe the pull a response. This node is among them if it
-            // is the pull's home. It always counts as alive, however long its calls are queued.
-            let select_alive = |awaited: Vec<NodeId>| {
-                let this_node = awaited.contains(&self.id).then_some(self.id);
-                let packets_from = |node| node_view.packets_received_from(node);
-                let alive_peers = packet_counts.poll_active_members(awaited, packets_from);
-                alive_peers.into_iter().chain(this_node)
-            };
-            active.pull.handle_pulse(select_alive, now);
+            active.pull.downloader.handle_pulse(silent, slack, now);
             let this_task = active.pull.downloader.id();
             let to_other_pulls = deliveries.iter().filter(|(_, task)| *task != this_task);
             let senders = to_other_pulls.map(|(sender, _)| *sender);
@@ -323,18 +312,16 @@ impl Node {
                 active.is_isolated = is_isolated;
                 if is_isolated {
                     let task = active.pull.downloader.id();
-                    self.count_isolation_fallback(task);
+                    self.count_fallback(task, UpstreamFallbackReason::Isolated);
                 }
                 self.update_homes(index, node_view, now);
             }
-            self.with_pull(index, now, |pull| pull.downloader.handle_timeout(now));
+            self.execute_pull_actions([index], now);
         }
     }
 
-    /// Records in the metrics that the pull of `task` uses the upstream because the node is
-    /// isolated.
-    fn count_isolation_fallback(&mut self, task: TaskId) {
-        let action = Action::CountFallback(UpstreamFallbackReason::Isolated);
+    fn count_fallback(&mut self, task: TaskId, reason: UpstreamFallbackReason) {
+        let action = Action::CountFallback(reason);
         self.outputs
             .push_back(NodeOutput::UpstreamAction(task, action));
     }
@@ -482,6 +469,9 @@ impl Node {
         let task = active.pull.downloader.id();
         match action {
             Action::Register { home, request } => {
+                if home == self.id && active.pull.downloader.has_home_failed() {
+                    self.count_fallback(task, UpstreamFallbackReason::HomeSilent);
+                }
                 self.call_home_for_pull(index, home, Call::Register(request), now)
             }
             Action::CallPullPiece { home, request } => {
@@ -519,6 +509,7 @@ impl Node {
                 } else {
                     downloader.stored_pieces().count()
                 };
+                self.resume_frequent_pulses(now);
                 self.send(peer, task, NodeMessage::RequestTurn(claimed_piece_count));
             }
             Action::WithdrawTurnRequest { peer } => {

@@ -1,6 +1,7 @@
 //! This node's unanswered *requests*, and their timeouts. A request is a call to a home, or a
 //! *session offer*, which asks a peer to open a session.
 
+use std::collections::BTreeSet;
 use std::time::Instant;
 
 use darter_tracker::{NodeId, TaskId, TrackerError};
@@ -33,7 +34,6 @@ impl Node {
         if let Some(request) = self.requests.get_mut(&number) {
             // A higher packet count later shows that the recipient is alive.
             request.packets_at_send = node_view.packets_received_from(request.to);
-            request.packets_at_last_check = request.packets_at_send;
         }
     }
 
@@ -125,23 +125,26 @@ impl Node {
         }
     }
 
-    /// Fails the requests that have timed out. A call fails if its home sends no packet between two
-    /// checks, which are [`times::GONE`] apart. Any request fails at the first check at which it is
-    /// at least [`times::TIMEOUT`] old.
-    pub(super) fn expire_requests(&mut self, node_view: &dyn NodeView, now: Instant) {
-        let mut expired = Vec::new();
-        for (number, request) in &mut self.requests {
-            if now < request.next_check_at {
-                continue;
-            }
-            let packets = node_view.packets_received_from(request.to);
-            let is_silent = packets == request.packets_at_last_check;
-            request.next_check_at = now + times::GONE;
-            request.packets_at_last_check = packets;
-            if is_silent || now >= request.sent_at + times::TIMEOUT {
-                expired.push(*number);
-            }
-        }
+    /// Fails the requests that have timed out, and sooner the calls to a silent home.
+    pub(super) fn expire_requests(
+        &mut self,
+        silent: &BTreeSet<NodeId>,
+        node_view: &dyn NodeView,
+        now: Instant,
+    ) {
+        let has_expired = |request: &UnansweredRequest| {
+            // The transport may have to dial again for a session, which nobody waits for.
+            let is_call = !matches!(request.kind, RequestKind::Session(_));
+            let timeout = if is_call && silent.contains(&request.to) {
+                times::GONE
+            } else {
+                times::TIMEOUT
+            };
+            now >= request.sent_at + timeout + self.liveness.slack()
+        };
+        let requests = self.requests.iter();
+        let expired = requests.filter(|(_, request)| has_expired(request));
+        let expired = Vec::from_iter(expired.map(|(number, _)| *number));
         for number in expired {
             self.handle_unanswered(number, "no answer in time".to_owned(), node_view, now);
         }
@@ -171,19 +174,11 @@ impl Node {
         // slows down while the node is idle, and must now run at its normal rate again.
         self.resume_frequent_pulses(now);
         self.last_request_number.0 += 1;
-        // A session offer gets more time, because the transport may find its connection to the peer
-        // dead, and then has to dial again (see `Transport::open`).
-        let first_check_delay = match kind {
-            RequestKind::Session(_) => times::TIMEOUT,
-            _ => times::GONE,
-        };
         let request = UnansweredRequest {
             to,
             kind,
             sent_at: now,
             packets_at_send: 0,
-            next_check_at: now + first_check_delay,
-            packets_at_last_check: 0,
         };
         self.requests.insert(self.last_request_number, request);
         self.last_request_number
@@ -270,6 +265,13 @@ impl Node {
                 .unresponsive
                 .record_unresponsive(member, unchanged_packet_count, now);
             self.record_member_unreachable(member, node_view, now);
+            // Pulls that still look for a home go on to the same further members, and do not each
+            // become their own.
+            for active in &mut self.pulls {
+                if active.pull.downloader.has_home_failed() {
+                    active.homes_stale_since.get_or_insert(now);
+                }
+            }
         }
     }
 }

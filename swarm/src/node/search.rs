@@ -98,12 +98,12 @@ impl Searches {
                 .map_or(self.recent.len() < TASKS_MAX, needs_new_search)
     }
 
-    pub(super) fn begin(&mut self, task: TaskId, geometry: Geometry, now: Instant) {
+    /// Leases `wait` this long for the answers.
+    pub(super) fn begin(&mut self, task: TaskId, geometry: Geometry, wait: Duration, now: Instant) {
         let search = RunningSearch {
             geometry,
             started_at: now,
-            // A member that takes longer to answer counts as silent.
-            answers_awaited_until: now + times::SILENCE,
+            answers_awaited_until: now + wait,
             verification_awaited_until: now,
             has_registry_failed: false,
         };

@@ -83,13 +83,16 @@ impl NodeBench {
         let now = Instant::now();
         Self {
             node: Node::new(member(0), Tuning::DEFAULT, 1, now),
-            view: FixedView { others, packets: 0 },
+            view: FixedView { others, packets: 1 },
             now,
         }
     }
 
     fn outputs(&mut self) -> Vec<NodeOutput> {
-        std::iter::from_fn(|| self.node.poll_output(&self.view)).collect()
+        let outputs = std::iter::from_fn(|| self.node.poll_output(&self.view));
+        outputs
+            .filter(|output| !matches!(output, NodeOutput::Probe(_)))
+            .collect()
     }
 
     /// Lets time pass and returns the outputs. The members send packets if they are `alive`.
@@ -189,7 +192,7 @@ fn lingering_uploads_are_bounded() {
 
 #[test]
 fn an_unused_turn_expires_sooner_if_its_peer_is_silent() {
-    for (alive, lifetime) in [(true, times::GONE), (false, times::SILENCE)] {
+    for (alive, lifetime) in [(true, times::GONE), (false, times::SILENCE + times::PULSE)] {
         let mut bench = NodeBench::new(1);
         let ticket = bench.ask(1);
         assert!(stopped(&bench.wait(lifetime - times::PULSE, alive)).is_empty());
@@ -203,7 +206,7 @@ fn a_turn_that_waits_for_the_rate_limit_does_not_expire() {
     let mut bench = NodeBench::new(1);
     let ticket = bench.ask(1);
     for _ in 0..50 {
-        bench.wait(times::PULSE, false);
+        bench.wait(times::PULSE, true);
         bench.node.handle_turn_delayed(ticket, bench.now);
     }
     assert_eq!(bench.take(1, ticket), Ok(()));
@@ -266,7 +269,7 @@ fn a_node_that_has_stalled_blames_no_home() {
 
 #[test]
 fn a_call_lasts_longer_while_its_home_sends_packets() {
-    for (alive, lifetime) in [(false, times::GONE), (true, times::GONE * 3)] {
+    for (alive, lifetime) in [(false, times::GONE), (true, times::TIMEOUT)] {
         let mut bench = NodeBench::new(2);
         bench
             .node

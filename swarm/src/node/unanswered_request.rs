@@ -15,10 +15,6 @@ pub(super) struct UnansweredRequest {
     /// The recipient's packet count (the packets received from it so far) when the request was
     /// sent.
     pub(super) packets_at_send: u64,
-    /// The time of the next check for signs of life, which are any packets from the recipient.
-    pub(super) next_check_at: Instant,
-    /// The recipient's packet count at the previous check.
-    pub(super) packets_at_last_check: u64,
 }
 
 /// The purpose of a request, which decides where its response goes.

@@ -4,10 +4,10 @@
 //!   peer download one batch of pieces now.
 //! - A *ticket* identifies a turn, from the peer's request for it onwards.
 //! - A *slot* is a place among the concurrent uploads.
-//! - A peer's *packet count* is the number of packets received from it.
 //! - An `Err` refuses a peer's request. `Err(Some(kind))` tells the peer that this node is to
 //!   blame, and `Err(None)` that it is not.
 
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use darter_tracker::{ErrorKind, Geometry, NodeId, PieceIndex, PieceRange, TaskId};
@@ -45,11 +45,6 @@ pub(super) struct UploadTurn {
     /// When this node offered the turn, or last reported the offer as delayed. Once the peer has
     /// chosen its pieces, it is the time of that choice.
     since: Instant,
-    /// The peer's packet count at the last check for silence.
-    packet_count: u64,
-    /// The time from which the peer's silence is measured: when `packet_count` last changed, or
-    /// when the offer or the upload began.
-    last_seen: Instant,
 }
 
 /// The stage that a turn has reached.
@@ -68,14 +63,9 @@ enum TurnPhase {
 }
 
 impl UploadTurn {
-    /// Whether no packet has arrived from the peer for [`times::SILENCE`].
-    fn is_silent(&mut self, node_view: &dyn NodeView, now: Instant) -> bool {
-        let packet_count = node_view.packets_received_from(self.to);
-        if packet_count != self.packet_count {
-            self.packet_count = packet_count;
-            self.last_seen = now;
-        }
-        now >= self.last_seen + times::SILENCE
+    /// The peer, if its death would leave a turn or a slot unused.
+    pub(super) fn awaited_peer(&self) -> Option<NodeId> {
+        matches!(self.phase, TurnPhase::Offered | TurnPhase::Serving).then_some(self.to)
     }
 }
 
@@ -117,8 +107,6 @@ impl Node {
             chosen_pieces: None,
             phase: TurnPhase::Queued,
             since: now,
-            packet_count: 0,
-            last_seen: now,
         };
         self.turns.insert(ticket, turn);
         self.run_upload_steps(steps, node_view, now);
@@ -133,7 +121,6 @@ impl Node {
             && turn.phase == TurnPhase::Offered
         {
             turn.since = now;
-            turn.last_seen = now;
         }
     }
 
@@ -262,21 +249,26 @@ impl Node {
     /// Takes turns and slots away from peers that are silent or late. Otherwise a few dead peers
     /// would keep all slots until their connections time out, and nobody could get the pieces that
     /// only this node has.
-    pub(super) fn expire_turns(&mut self, node_view: &dyn NodeView, now: Instant) {
+    pub(super) fn expire_turns(
+        &mut self,
+        silent: &BTreeSet<NodeId>,
+        node_view: &dyn NodeView,
+        now: Instant,
+    ) {
         let is_lingering = |turn: &&UploadTurn| turn.phase == TurnPhase::Lingering;
         let mut lingering_count = self.turns.values().filter(is_lingering).count();
         let mut turns_to_end = Vec::new();
         let mut slots_to_free = Vec::new();
         for (ticket, turn) in &mut self.turns {
-            let age = now.saturating_duration_since(turn.since);
+            let age = now.saturating_duration_since(turn.since + self.liveness.slack());
             let phase = turn.phase;
             let is_over = match phase {
                 TurnPhase::Queued => false,
                 // Even a peer that is not silent has only `times::GONE` to choose a piece.
-                TurnPhase::Offered => age >= times::GONE || turn.is_silent(node_view, now),
+                TurnPhase::Offered => age >= times::GONE || silent.contains(&turn.to),
                 // The peer may only be slow, so its upload continues. Its slot goes to another
                 // peer.
-                TurnPhase::Serving if age < UPLOAD_TIMEOUT && turn.is_silent(node_view, now) => {
+                TurnPhase::Serving if age < UPLOAD_TIMEOUT && silent.contains(&turn.to) => {
                     turn.phase = TurnPhase::Lingering;
                     slots_to_free.push(*ticket);
                     lingering_count += 1;
@@ -331,8 +323,6 @@ impl Node {
             };
             let to = turn.to;
             let task = turn.task;
-            turn.packet_count = node_view.packets_received_from(to);
-            turn.last_seen = now;
             if let Some(pieces) = turn.chosen_pieces {
                 turn.phase = TurnPhase::Serving;
                 self.outputs.push_back(NodeOutput::Serve {

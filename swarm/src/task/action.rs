@@ -110,11 +110,8 @@ pub enum Action {
 /// The reason why a pull fetches from the upstream instead of waiting for other members.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum UpstreamFallbackReason {
-    /// No home responds, and no neighbour offers the piece that a reader waits for.
+    /// The pull's homes have not answered, so this node is its own.
     HomeSilent,
-    /// No home responds, and the neighbours that offer a piece have not delivered it after a reader
-    /// has waited for `times::SILENCE`.
-    PeersSlow,
     /// No member responds to this node.
     Isolated,
 }

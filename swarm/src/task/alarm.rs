@@ -35,15 +35,6 @@ impl Alarm {
         self.deadline = None;
     }
 
-    pub(super) fn invalidate_deadline(&mut self) {
-        self.deadline = None;
-    }
-
-    /// Lowers the cached deadline, if there is one, to `at` if that is earlier.
-    pub(super) fn wake_by(&mut self, at: Instant) {
-        self.deadline = self.deadline.map(|deadline| deadline.min(at));
-    }
-
     pub(super) fn deadline(&self) -> Option<Instant> {
         self.deadline
     }

@@ -2,38 +2,21 @@
 //! that is being streamed to a client.
 //!
 //! Every wait for a peer has a time limit. After that, the reader's next piece comes from the
-//! upstream, which is the *fallback*. The piece is fetched under an *urgent* lease, or without a
-//! lease if no home responds. The home's limits on runs do not apply to an urgent lease. The home
-//! grants no urgent lease for a piece that has a holder. A holder does not count if the home has
-//! banned it, or if this node has complained about it within `times::FORGET_AFTER`. No fallback is
-//! needed while another member is fetching the piece and makes progress. The home signals that case
-//! with `PullPieceResponse::Wait`.
+//! upstream under an *urgent* lease, to which the home's limits on runs do not apply. The home
+//! grants none while another member is fetching the piece, or for a piece that has a holder. A
+//! holder does not count if the home has banned it, or if this node has complained about it.
 //!
-//! `Downloader::link` is the pull's state towards its home, and makes the calls. A pull is
-//! *homeless* if it has no home to call. `Downloader::stalled` times the readers' waits for pieces
-//! that peers have offered.
+//! Only a *homeless* pull, which has no home to call, fetches without a lease. If a silent home
+//! allowed that, a busy one would cost a copy for each member.
 
 use std::collections::BTreeMap;
 use std::time::Instant;
 
 use darter_tracker::{ErrorKind, NodeId, PieceIndex, PieceRange};
 
-use super::action::{Action, UpstreamFallbackReason};
 use super::neighbour::Neighbour;
 use super::{Downloader, WaitingReader};
 use crate::times;
-
-/// The fallback that a waiting reader needs.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ReaderNeed {
-    /// The piece is stored or has been requested, or it is too early for a fallback.
-    Nothing,
-    /// No peer is delivering the piece. Either a home responds, or the pull is only queued behind
-    /// this node's other pulls. Request an urgent lease.
-    Urgent,
-    /// No peer is delivering and no home responds. Fetch from the upstream without a lease.
-    Unleased,
-}
 
 impl Downloader {
     /// Handles the news that `senders` have delivered pieces to this node's other pulls. If this
@@ -70,39 +53,18 @@ impl Downloader {
     pub fn handle_batch_awaiting_disk(&mut self, peer: NodeId, now: Instant) {
         self.stalled.waited_for_disk_at = Some(now);
         if let Some(neighbour) = self.neighbours.get_mut(&peer) {
-            neighbour.extend_deadlines(now + times::TIMEOUT);
+            neighbour.restart_batch_waits(now);
         }
-        self.handle_alive(peer, now);
         // The batch counts like a delivery to another pull, because in both cases the peer is not
         // the cause of a reader's wait.
         self.handle_deliveries_to_other_pulls(std::iter::once(peer), now);
     }
 
-    /// Decides which fallback a waiting reader needs. Every reader first waits for
-    /// `times::SILENCE`, the time that it takes to notice a silent member. No reader needs a
-    /// fallback just after this process has been frozen or starved of CPU, when responses may still
-    /// be unread (`may_judge_silence`).
-    fn reader_need(&self, waiting: &WaitingReader, now: Instant) -> ReaderNeed {
-        let piece = waiting.piece;
-        let may_wait_longer = now.saturating_duration_since(waiting.since) < times::SILENCE;
-        if may_wait_longer
-            || self.pieces.stored().contains(piece)
-            || self.is_in_flight(piece)
-            || !self.may_judge_silence(now)
-        {
-            return ReaderNeed::Nothing;
-        }
-        // A pull that is only queued behind this node's other pulls has working peers, so it has no
-        // reason to fetch without a lease.
-        if self
-            .link
-            .is_homeless_or_home_silent(&self.silence_timeouts, now)
-            && !self.stalled.is_behind_other_pulls(now)
-        {
-            ReaderNeed::Unleased
-        } else {
-            ReaderNeed::Urgent
-        }
+    /// Whether a reader has waited for `times::SILENCE`, and its piece is not on its way.
+    fn is_starving(&self, waiting: &WaitingReader, now: Instant) -> bool {
+        now >= waiting.since + times::SILENCE
+            && !self.is_in_flight(waiting.piece)
+            && self.may_judge_silence(now)
     }
 
     /// Returns the piece to request as urgent. It skips a piece if the home has listed its holders
@@ -117,8 +79,7 @@ impl Downloader {
             ) && self.has_usable_offer(piece, now)
         };
         let is_urgent = |waiting: &&WaitingReader| {
-            self.reader_need(waiting, now) == ReaderNeed::Urgent
-                && !has_just_listed_holder(waiting.piece)
+            self.is_starving(waiting, now) && !has_just_listed_holder(waiting.piece)
         };
         self.awaited_pieces()
             .iter()
@@ -168,13 +129,6 @@ impl Downloader {
             return self.fetch_without_home(now);
         }
         self.complain_about_stalled_peers(now);
-        for waiting in self.awaited_pieces() {
-            match self.reader_need(&waiting, now) {
-                // `link` requests the urgent lease with its next PullPiece call.
-                ReaderNeed::Nothing | ReaderNeed::Urgent => {}
-                ReaderNeed::Unleased => self.fetch_unleased(waiting.piece, now),
-            }
-        }
     }
 
     /// Complains to the home about the peers that offer a piece for which a reader has waited for
@@ -203,31 +157,9 @@ impl Downloader {
     /// them as holders.
     fn drop_stalled_peers(&mut self, piece: PieceIndex, now: Instant) {
         for peer in self.stalled_peers(piece, now) {
-            let Some(neighbour) = self.neighbours.get_mut(&peer) else {
-                continue;
-            };
             // `Unreachable` is also the error for a peer that is alive but has not delivered in
             // time.
-            let error_kind = Some(ErrorKind::Unreachable);
-            let was_turn_requested = neighbour.record_turn_failure(error_kind, now, &mut self.rng);
-            if was_turn_requested {
-                // The pull may ask another peer for a turn instead, even while it waits for a
-                // download slot.
-                self.turn_requests.failures_to_replace += 1;
-                self.actions.push_back(Action::WithdrawTurnRequest { peer });
-            }
-            let batch_starts: Vec<PieceIndex> = neighbour.requested_batch_starts().collect();
-            let mut failed_batches = Vec::new();
-            for piece in batch_starts {
-                failed_batches.extend(neighbour.record_batch_failure(
-                    piece,
-                    error_kind,
-                    now,
-                    &mut self.rng,
-                ));
-                self.actions.push_back(Action::CancelBatch { peer, piece });
-            }
-            self.requeue(failed_batches);
+            self.cancel_requests_to(peer, ErrorKind::Unreachable, now);
             let offered = self.forget_offers(peer);
             if self.link.registered_home() == Some(peer) {
                 // The peer is also the home, and `Downloader::blame` never tells a home that the
@@ -310,34 +242,6 @@ impl Downloader {
         } else {
             overdue
         }
-    }
-
-    /// Fetches `piece` without a lease while no home responds. A reader has to wait again before
-    /// each further piece is fetched, so that a frozen home does not make every member fetch
-    /// everything. The time without a responding home is brief, since a node that reaches no other
-    /// home becomes its own home. A homeless pull calls no home at all, and uses
-    /// `fetch_without_home` instead.
-    fn fetch_unleased(&mut self, piece: PieceIndex, now: Instant) {
-        // An upstream that ignores ranges cannot serve a single piece.
-        if !self.upstream_runs.may_start_any_run(now) || self.upstream_runs.ignores_ranges() {
-            return;
-        }
-        let reason = if self.is_offered(piece) {
-            UpstreamFallbackReason::PeersSlow
-        } else {
-            UpstreamFallbackReason::HomeSilent
-        };
-        self.actions.push_back(Action::CountFallback(reason));
-        let lease = None;
-        let actions = self.upstream_runs.start(
-            lease,
-            PieceRange {
-                first: piece,
-                count: 1,
-            },
-            now,
-        );
-        self.actions.extend(actions);
     }
 
     /// Fetches the missing pieces run by run when there is no home, starting at a piece that a

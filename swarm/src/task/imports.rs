@@ -1,8 +1,6 @@
 //! The downloader's side of imports into its zone. The home decides which pieces this node imports,
 //! and from which exporters.
 
-use std::time::Instant;
-
 use darter_tracker::{NodeId, PieceRange};
 
 use super::Downloader;
@@ -27,26 +25,6 @@ impl Downloader {
         self.neighbours
             .values()
             .any(|neighbour| neighbour.is_exporter)
-    }
-
-    /// Opens sessions with the exporters while the pull has no home, or its home is silent. Nobody
-    /// assigns imports then. Through the sessions, this node learns all pieces that the exporters
-    /// have, and can take any of them. Such traffic between zones costs less than every node
-    /// fetching from the upstream.
-    pub(super) fn drive_exporter_sessions(&mut self, now: Instant) {
-        if !self.has_several_zones
-            || !self
-                .link
-                .is_homeless_or_home_silent(&self.silence_timeouts, now)
-        {
-            return;
-        }
-        let exporters = self
-            .neighbours
-            .iter()
-            .filter(|(_, neighbour)| neighbour.is_exporter);
-        let exporters: Vec<NodeId> = exporters.map(|(peer, _)| *peer).collect();
-        self.open_sessions_with(&exporters, now);
     }
 
     /// Records that `pieces` have arrived from `peer`. Does nothing unless `peer` is an exporter.

@@ -8,8 +8,8 @@
 //!
 //! A `Register` call joins the task at a home. A `PullPiece` call asks the home for the holders of
 //! the pieces that this node lacks, or for a lease. A *report* in this module is a `ReportPiece`
-//! call, which tells the home about new pieces, and renews or releases a lease. A *sign of life* is
-//! any packet from the home. A run is *open* while it counts towards the limits on concurrent runs.
+//! call, which tells the home about new pieces, and renews or releases a lease.
+//! A run is *open* while it counts towards the limits on concurrent runs.
 //! It stops counting shortly before it ends, so that the next run can start without a gap.
 
 mod calls;
@@ -28,7 +28,7 @@ use super::upstream_runs::RunReport;
 use super::{Downloader, WaitingReader};
 use crate::backoff::backoff;
 use crate::concurrency::{UpstreamAdvice, UpstreamSample};
-use crate::silence::SilenceEstimator;
+use crate::rendezvous::HOME_CANDIDATE_COUNT;
 use crate::{batch, run_length, times};
 
 /// Limit on the total size of the batches that a node's runs from one upstream are reading. A
@@ -54,11 +54,10 @@ pub(super) struct HomeLink {
     register_states: BTreeMap<NodeId, RegisterState>,
     pub(super) pull_piece_calls: PullPieceCalls,
     report_calls: ReportPieceCalls,
-    /// The current home's last observed sign of life.
-    last_seen: Option<Instant>,
-    /// Since when no home has responded. A failover sets it, and a response from the current home
-    /// clears it.
-    failing_over_since: Option<Instant>,
+    /// Whether the pull has changed its home, and the new one has not responded yet.
+    is_failing_over: bool,
+    /// Whether that is so because a home has failed, and not because it has left the cluster.
+    pub(super) has_home_failed: bool,
 }
 
 /// The Register state of one home.
@@ -96,8 +95,8 @@ impl HomeLink {
             register_states: BTreeMap::new(),
             pull_piece_calls: PullPieceCalls::new(now),
             report_calls: ReportPieceCalls::default(),
-            last_seen: None,
-            failing_over_since: None,
+            is_failing_over: false,
+            has_home_failed: false,
         }
     }
 
@@ -162,7 +161,6 @@ impl HomeLink {
         }
         if rank < self.current_rank {
             self.current_rank = rank;
-            self.last_seen = None;
             self.pull_piece_calls.pending_since = None;
             self.report_calls.pending_since = None;
             // The Register may be old, so report all pieces again to bring the home up to date.
@@ -171,7 +169,8 @@ impl HomeLink {
         }
         self.is_registered = true;
         self.has_ever_registered = true;
-        self.failing_over_since = None;
+        self.is_failing_over = false;
+        self.has_home_failed = false;
         self.pull_piece_calls.next_at = now;
         true
     }
@@ -196,7 +195,6 @@ impl HomeLink {
     ) -> bool {
         if self.home() == Some(home) {
             clear_pending_call(self);
-            self.failing_over_since = None;
             return true;
         }
         // A former home is alive after all, so it may be retried at once.
@@ -223,6 +221,7 @@ impl HomeLink {
             | TrackerError::Overloaded => {
                 state.back_off(now);
                 if is_current {
+                    self.has_home_failed = true;
                     self.fail_over(self.current_rank + 1, now);
                 }
             }
@@ -248,29 +247,17 @@ impl HomeLink {
         self.report_calls.unreported_pieces.push(piece);
     }
 
-    /// The current home, if a response from it is pending.
-    pub(super) fn awaited_home(&self) -> Option<NodeId> {
-        self.pending_since()?;
-        self.home()
-    }
-
-    /// Records a sign of life from `node`. If it is the home and a response is pending, returns the
-    /// start of its silence.
-    pub(super) fn mark_alive(&mut self, node: NodeId, now: Instant) -> Option<Instant> {
-        if self.home() != Some(node) {
-            return None;
+    /// Fails over if `silent_member` is the home. That is cheap: the runs
+    /// continue under the next home, and this one becomes current again if it answers a later
+    /// Register. The last candidate is left only when its call fails, because a herd that is its own
+    /// home fetches a copy for each member.
+    pub(super) fn leave_if_home(&mut self, silent_member: NodeId, now: Instant) {
+        let is_last_candidate = self.current_rank + 1 == HOME_CANDIDATE_COUNT;
+        if self.home() == Some(silent_member) && !is_last_candidate {
+            tracing::debug!(home = %silent_member, "leaving a silent home");
+            self.has_home_failed = true;
+            self.fail_over(self.current_rank + 1, now);
         }
-        let silent_since = self.silent_since();
-        self.last_seen = Some(now);
-        silent_since
-    }
-
-    /// The start of the current home's silence, if a response is pending.
-    fn silent_since(&self) -> Option<Instant> {
-        self.pending_since().map(|pending| {
-            self.last_seen
-                .map_or(pending, |last_seen| last_seen.max(pending))
-        })
     }
 
     /// When the oldest unanswered call to the current home was sent.
@@ -295,64 +282,20 @@ impl HomeLink {
             .get(self.ranked_homes.get(self.current_rank)?)
     }
 
-    /// The start of the wait for a pending response. Each sign of life restarts the wait, but only
-    /// during the first [`times::TIMEOUT`] after the call. Otherwise a home that is alive but never
-    /// answers would be waited for forever.
-    fn waiting_since(&self) -> Option<Instant> {
-        let pending = self.pending_since()?;
-        Some(self.last_seen.map_or(pending, |last_seen| {
-            last_seen.clamp(pending, pending + times::TIMEOUT)
-        }))
-    }
-
-    /// When to fail over unless the home shows a sign of life. Failover is cheap: the runs continue
-    /// under the next home, and this home becomes current again if it answers a later Register.
-    fn failover_at(&self, timeouts: &SilenceEstimator) -> Option<Instant> {
-        // `SILENCE` is the shortest timeout. `timeouts` lengthens it on a busy network.
-        Some(self.waiting_since()? + timeouts.timeout(self.home()?, times::SILENCE))
-    }
-
     /// Whether there is a home, and the downloader is waiting for a home to respond.
     pub(super) fn is_waiting_for_home(&self) -> bool {
-        !self.is_homeless() && self.unanswered_since().is_some()
+        !self.is_homeless() && (self.is_failing_over || self.pending_since().is_some())
     }
 
     /// Whether the home, if there is one, has had its chance to name the holders. That is so once
     /// it has answered a Register, even if a later call is pending.
     pub(super) fn had_chance_to_name_holders(&self) -> bool {
-        self.is_homeless() || (self.is_registered && self.failing_over_since.is_none())
-    }
-
-    /// Since when no home has responded.
-    fn unanswered_since(&self) -> Option<Instant> {
-        [self.failing_over_since, self.waiting_since()]
-            .into_iter()
-            .flatten()
-            .min()
-    }
-
-    /// Whether there is no home, or none has responded for `SILENCE` (longer on a busy network).
-    /// The pieces that readers wait for may then be fetched from the upstream without a lease.
-    pub(super) fn is_homeless_or_home_silent(
-        &self,
-        timeouts: &SilenceEstimator,
-        now: Instant,
-    ) -> bool {
-        self.is_homeless() || self.silent_at(timeouts).is_some_and(|at| now >= at)
-    }
-
-    /// When [`Self::is_homeless_or_home_silent`] becomes true, unless a home responds. Unlike the
-    /// wait of `failover_at`, this one does not start again with the next home.
-    fn silent_at(&self, timeouts: &SilenceEstimator) -> Option<Instant> {
-        let silence_timeout = self.home().map_or(times::SILENCE, |home| {
-            timeouts.timeout(home, times::SILENCE)
-        });
-        Some(self.unanswered_since()? + silence_timeout)
+        self.is_homeless() || self.is_registered
     }
 
     /// Fails over to the home at index `rank`, or to the first if that is past the end.
     fn fail_over(&mut self, rank: usize, now: Instant) {
-        self.failing_over_since = self.unanswered_since().or(Some(now));
+        self.is_failing_over = true;
         // Without a backoff, the home that was just left would be retried at once.
         if let Some(left_home) = self.ranked_homes.get(self.current_rank) {
             let state = self.register_states.entry(*left_home).or_default();
@@ -366,7 +309,6 @@ impl HomeLink {
             0
         };
         self.is_registered = false;
-        self.last_seen = None;
         self.report_calls.pending_since = None;
         self.pull_piece_calls.reset_for_new_home();
     }
@@ -396,11 +338,7 @@ impl HomeLink {
         due
     }
 
-    pub(super) fn deadlines(
-        &self,
-        timeouts: &SilenceEstimator,
-        now: Instant,
-    ) -> impl Iterator<Item = Instant> {
+    pub(super) fn deadlines(&self, now: Instant) -> impl Iterator<Item = Instant> {
         let next_pull_piece_at = (self.is_registered
             && self.pull_piece_calls.pending_since.is_none())
         .then_some(self.pull_piece_calls.next_at);
@@ -415,15 +353,10 @@ impl HomeLink {
                     .retry_at
             })
             .collect();
-        [
-            self.failover_at(timeouts),
-            self.silent_at(timeouts),
-            next_pull_piece_at,
-        ]
-        .into_iter()
-        .flatten()
-        .chain(retry_at)
-        .filter(move |at| *at > now)
+        next_pull_piece_at
+            .into_iter()
+            .chain(retry_at)
+            .filter(move |at| *at > now)
     }
 }
 
@@ -459,25 +392,6 @@ impl Downloader {
 
     /// Sends the calls that are due.
     pub(super) fn drive_link(&mut self, now: Instant) {
-        // If this process has just gone without CPU, the home's response may be waiting unread.
-        if self.may_judge_silence(now)
-            && self
-                .link
-                .failover_at(&self.silence_timeouts)
-                .is_some_and(|at| now >= at)
-        {
-            if let Some((home, silent_since)) = self.link.home().zip(self.link.silent_since()) {
-                tracing::debug!(
-                    task = %self.id,
-                    %home,
-                    silent = ?now.saturating_duration_since(silent_since),
-                    "leaving a silent home"
-                );
-                self.silence_timeouts
-                    .record_timeout(home, silent_since, now);
-            }
-            self.link.fail_over(self.link.current_rank + 1, now);
-        }
         for home in self.link.homes_to_register(now) {
             let request = RegisterRequest {
                 task: self.id,
@@ -637,13 +551,15 @@ impl Downloader {
             let can_fetch = true;
             return self.send_pull_piece(home, vec![run], options, urgent, can_fetch, now);
         }
-        // A piece for which a reader has waited at least `SILENCE` is *urgent*. The home is then
-        // asked once per `PULSE`, regardless of the schedule.
+        // The home hears of each urgent piece soon. After that, its own schedule applies.
         let urgent = self.urgent_piece(now);
+        let calls = &self.link.pull_piece_calls;
+        let is_news = urgent.is_some() && urgent != calls.last_urgent_piece;
         let due_at = if std::mem::take(&mut self.link.pull_piece_calls.is_due_at_once) {
             now
-        } else if urgent.is_some() {
-            self.link.pull_piece_calls.last_sent_at + times::PULSE
+        } else if is_news {
+            let calls = &self.link.pull_piece_calls;
+            calls.next_at.min(calls.last_sent_at + times::PULSE)
         } else {
             self.link.pull_piece_calls.next_at
         };

@@ -2,8 +2,6 @@
 //!
 //! A *session* is the stream on which the peer *offers* pieces, which means that it says that it
 //! has them. When the peer gives this node a *turn*, this node may request one batch of pieces now.
-//! A *sign of life* is any packet from the peer. The peer is *silent* while a request is pending
-//! and no sign of life arrives.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -30,8 +28,8 @@ pub const EXPORTERS_MAX: usize = 32;
 /// the blobs that clients are reading get the bandwidth.
 pub const BATCHES_PER_PEER_MAX: usize = 2;
 
-/// A batch request's timeout is [`times::TIMEOUT`] plus the batch's transfer time at this rate.
-const BYTES_PER_SECOND_MIN: u64 = 256 * 1024;
+/// The longest backoff from a peer that is only busy, before jitter.
+const BUSY_BACKOFF_MAX: Duration = Duration::from_millis(300);
 
 /// One peer.
 #[derive(Debug)]
@@ -50,6 +48,8 @@ pub struct Neighbour {
     requests: BTreeMap<PieceIndex, BatchRequest>,
     /// The number of pieces to request on the next turn.
     batch_size: u32,
+    /// How long the last batch took.
+    pub(super) batch_time: Option<Duration>,
     /// The end of the backoff, during which the peer is asked for nothing.
     backoff_until: Option<Instant>,
     /// How often the peer has been unreachable or silent, or has not known the task, since it last
@@ -58,22 +58,18 @@ pub struct Neighbour {
     /// The failures since the last delivery that were not the peer's fault, usually because it was
     /// busy.
     blameless_failures: u32,
-    /// The last observed sign of life.
-    last_seen: Option<Instant>,
-    /// How long the peer may be silent before a pending request fails.
-    silence_timeout: Duration,
 }
 
 #[derive(Clone, Copy, Debug)]
 struct BatchRequest {
     pieces: PieceRange,
     sent_at: Instant,
-    /// When the request fails even if signs of life keep arriving.
-    deadline: Instant,
+    /// Since when the wait counts against the peer.
+    due_since: Instant,
 }
 
 impl Neighbour {
-    pub(super) fn new(piece_count: u32, silence_timeout: Duration) -> Self {
+    pub(super) fn new(piece_count: u32) -> Self {
         Self {
             offered: Bitmap::new(piece_count),
             is_exporter: false,
@@ -83,11 +79,10 @@ impl Neighbour {
             turn_requested_at: None,
             requests: BTreeMap::new(),
             batch_size: 1,
+            batch_time: None,
             backoff_until: None,
             failures: 0,
             blameless_failures: 0,
-            last_seen: None,
-            silence_timeout,
         }
     }
 
@@ -211,10 +206,8 @@ impl Neighbour {
         self.turn_requested_at.is_none() && self.requests.is_empty()
     }
 
-    /// Records a turn request, and returns when it fails if the peer stays silent.
-    pub(super) fn record_turn_request(&mut self, now: Instant) -> Instant {
+    pub(super) fn record_turn_request(&mut self, now: Instant) {
         self.turn_requested_at = Some(now);
-        now + self.silence_timeout
     }
 
     /// Clears the turn request and returns whether there was one.
@@ -260,61 +253,27 @@ impl Neighbour {
         self.requests.keys().copied()
     }
 
-    /// Records a sign of life. If a request is pending, returns since when the peer had been
-    /// silent.
-    pub(super) fn mark_alive(&mut self, now: Instant) -> Option<Instant> {
-        let silent_since = self.silent_since();
-        self.last_seen = Some(now);
-        silent_since
+    /// The first piece of each requested batch, and for how long the peer has owed it.
+    pub(super) fn batch_waits(&self, now: Instant) -> impl Iterator<Item = (PieceIndex, Duration)> {
+        let requests = self.requests.iter();
+        requests
+            .map(move |(first, request)| (*first, now.saturating_duration_since(request.due_since)))
     }
 
-    /// The start of the peer's silence, if a request is pending.
-    pub(super) fn silent_since(&self) -> Option<Instant> {
-        let oldest = self
-            .requests
-            .values()
-            .map(|request| request.sent_at)
-            .chain(self.turn_requested_at)
-            .min();
-        oldest.map(|sent_at| self.silence_start(sent_at))
-    }
-
-    /// Postpones the `deadline` of each pending batch request to at least `until`. A request can
-    /// still fail earlier if the peer is silent.
-    pub(super) fn extend_deadlines(&mut self, until: Instant) {
+    /// Records that the wait for the pending batches is not the peer's fault so far.
+    pub(super) fn restart_batch_waits(&mut self, now: Instant) {
         for request in self.requests.values_mut() {
-            request.deadline = request.deadline.max(until);
+            request.due_since = now;
         }
     }
 
-    pub(super) fn set_silence_timeout(&mut self, silence_timeout: Duration) {
-        self.silence_timeout = silence_timeout;
-    }
-
-    /// The start of the peer's silence, as it counts for a request sent at `sent_at`.
-    fn silence_start(&self, sent_at: Instant) -> Instant {
-        self.last_seen
-            .map_or(sent_at, |last_seen| last_seen.max(sent_at))
-    }
-
-    /// Records the request for a batch, and returns when it fails if the peer stays silent.
-    pub(super) fn record_batch_request(
-        &mut self,
-        pieces: PieceRange,
-        batch_bytes: u32,
-        now: Instant,
-    ) -> Instant {
-        let transfer_time =
-            Duration::from_millis(u64::from(batch_bytes) * 1000 / BYTES_PER_SECOND_MIN);
-        self.requests.insert(
-            pieces.first,
-            BatchRequest {
-                pieces,
-                sent_at: now,
-                deadline: now + times::TIMEOUT + transfer_time,
-            },
-        );
-        now + self.silence_timeout
+    pub(super) fn record_batch_request(&mut self, pieces: PieceRange, now: Instant) {
+        let request = BatchRequest {
+            pieces,
+            sent_at: now,
+            due_since: now,
+        };
+        self.requests.insert(pieces.first, request);
     }
 
     /// Records delivered pieces. If their request was still pending, returns all pieces of that
@@ -329,6 +288,7 @@ impl Neighbour {
         self.blameless_failures = 0;
         let request = self.requests.remove(&pieces.first)?;
         let duration = now.saturating_duration_since(request.sent_at);
+        self.batch_time = Some(duration);
         self.batch_size =
             batch::next_piece_count(self.batch_size, pieces.count, duration, batch_time);
         Some((request.pieces, duration))
@@ -372,15 +332,14 @@ impl Neighbour {
     }
 
     /// Backs off after a failure of this `kind`, which is `None` if the peer is not at fault,
-    /// usually because it was only busy. `SIGN_OF_LIFE` and `FORGET_AFTER` merely have suitable
-    /// durations here, whatever their names suggest.
+    /// usually because it was only busy.
     fn back_off(&mut self, kind: Option<ErrorKind>, now: Instant, rng: &mut StdRng) {
         let delay = match kind {
             None => {
                 let delay = backoff(
                     times::REPEAT_DELAY_MIN,
                     self.blameless_failures,
-                    times::SIGN_OF_LIFE,
+                    BUSY_BACKOFF_MAX,
                 );
                 self.blameless_failures += 1;
                 // The jitter keeps downloaders that the peer has refused together from retrying
@@ -399,37 +358,8 @@ impl Neighbour {
         self.extend_backoff(now + delay);
     }
 
-    /// Whether the turn request has timed out in silence.
-    pub(super) fn is_turn_overdue(&self, now: Instant) -> bool {
-        self.turn_requested_at
-            .is_some_and(|sent_at| now >= self.silence_start(sent_at) + self.silence_timeout)
-    }
-
-    /// Returns the first piece of each batch whose request has timed out, and whether silence was
-    /// the cause.
-    pub(super) fn overdue_batches(&self, now: Instant) -> Vec<(PieceIndex, bool)> {
-        let mut overdue = Vec::new();
-        for (piece, request) in &self.requests {
-            let is_silent = now >= self.silence_start(request.sent_at) + self.silence_timeout;
-            if is_silent || now >= request.deadline {
-                overdue.push((*piece, is_silent));
-            }
-        }
-        overdue
-    }
-
-    /// The future times at which a request times out or the backoff ends.
-    pub(super) fn deadlines(&self, now: Instant) -> impl Iterator<Item = Instant> + use<'_> {
-        let silence_deadline =
-            |sent_at: Instant| self.silence_start(sent_at) + self.silence_timeout;
-        let requests = self
-            .requests
-            .values()
-            .flat_map(move |request| [silence_deadline(request.sent_at), request.deadline]);
-        requests
-            .chain(self.backoff_until)
-            .chain(self.turn_requested_at.map(silence_deadline))
-            .filter(move |at| *at > now)
+    pub(super) fn backoff_end(&self, now: Instant) -> Option<Instant> {
+        self.backoff_until.filter(|at| *at > now)
     }
 
     /// The backoff after the latest failure.

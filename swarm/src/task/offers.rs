@@ -8,7 +8,6 @@ use darter_tracker::{Bitmap, ErrorKind, NodeId, PieceIndex, PieceRange, PieceSou
 use super::Downloader;
 use super::action::Action;
 use super::neighbour::{EXPORTERS_MAX, NEIGHBOURS_MAX, Neighbour};
-use crate::times;
 
 impl Downloader {
     /// Handles a new session with a neighbour that has `peer_pieces`. Either side may have opened
@@ -171,13 +170,8 @@ impl Downloader {
                 self.forget_offers(evictable);
                 self.neighbours.remove(&evictable);
             }
-            // The timeout is at least `times::SILENCE`. It grows with the gaps between packets that
-            // this node has seen, up to `times::GONE`.
-            let silence_timeout = self.silence_timeouts.timeout(peer, times::SILENCE);
-            self.neighbours.insert(
-                peer,
-                Neighbour::new(self.geometry.pieces(), silence_timeout),
-            );
+            self.neighbours
+                .insert(peer, Neighbour::new(self.geometry.pieces()));
         }
         true
     }

@@ -69,7 +69,6 @@ impl Downloader {
         now: Instant,
     ) -> Option<PieceIndex> {
         let neighbour = self.neighbours.get_mut(&peer)?;
-        let _ = neighbour.mark_alive(now);
         let was_turn_requested = neighbour.clear_turn_request();
         if !was_turn_requested || self.is_complete() {
             return None;
@@ -175,74 +174,6 @@ impl Downloader {
         self.do_due_work(now);
     }
 
-    /// Cancels expired requests. If this node itself has just stalled, as when its process was
-    /// frozen, it blames no peer for them.
-    pub(super) fn expire_requests(&mut self, now: Instant) {
-        // Each entry has the peer, the first piece of the request, and whether the peer was silent.
-        // The piece is `None` for a turn request.
-        let mut overdue: Vec<(NodeId, Option<PieceIndex>, bool)> = Vec::new();
-        for (peer, neighbour) in self
-            .neighbours
-            .iter()
-            .filter(|(_, neighbour)| !neighbour.is_idle())
-        {
-            overdue.extend(
-                neighbour
-                    .overdue_batches(now)
-                    .into_iter()
-                    .map(|(piece, is_silent)| (*peer, Some(piece), is_silent)),
-            );
-            if neighbour.is_turn_overdue(now) {
-                let is_silent = true;
-                overdue.push((*peer, None, is_silent));
-            }
-        }
-        for (peer, piece, is_silent) in overdue {
-            // With `None`, the peer is not blamed, and only gets a short backoff, like a busy peer.
-            // `Unreachable` also stands for a peer that responds but has timed out.
-            let error_kind = if !self.may_judge_silence(now) {
-                None
-            } else if is_silent {
-                Some(ErrorKind::Silent)
-            } else {
-                Some(ErrorKind::Unreachable)
-            };
-            let Some(neighbour) = self.neighbours.get_mut(&peer) else {
-                continue;
-            };
-            let silent_since = if is_silent {
-                neighbour.silent_since()
-            } else {
-                None
-            };
-            match piece {
-                Some(piece) => {
-                    let pieces =
-                        neighbour.record_batch_failure(piece, error_kind, now, &mut self.rng);
-                    self.actions.push_back(Action::CancelBatch { peer, piece });
-                    self.requeue(pieces);
-                }
-                None => {
-                    neighbour.record_turn_failure(error_kind, now, &mut self.rng);
-                    self.turn_requests.failures_to_replace += 1;
-                    self.actions.push_back(Action::WithdrawTurnRequest { peer });
-                }
-            }
-            if let Some(silent_since) = silent_since {
-                self.silence_timeouts
-                    .record_timeout(peer, silent_since, now);
-            }
-            // Only silence is reported to the home. A peer that is only slow is still useful to
-            // others.
-            if let Some(error_kind) = error_kind
-                && is_silent
-            {
-                let pieces = piece.map(batch::single);
-                self.blame(peer, pieces.into_iter().collect(), error_kind);
-            }
-        }
-    }
-
     /// Requests a turn from every peer with a wanted piece, unless the pull is waiting for a
     /// download slot. A waiting pull only replaces the requests that have failed.
     pub(super) fn request_due_turns(&mut self, now: Instant) {
@@ -343,8 +274,7 @@ impl Downloader {
         let Some(neighbour) = self.neighbours.get_mut(&peer) else {
             return;
         };
-        let deadline = neighbour.record_turn_request(now);
-        self.alarm.wake_by(deadline);
+        neighbour.record_turn_request(now);
         self.actions.push_back(Action::RequestTurn { peer });
     }
 
@@ -373,12 +303,7 @@ impl Downloader {
         let Some(neighbour) = self.neighbours.get_mut(&peer) else {
             return;
         };
-        let deadline = neighbour.record_batch_request(
-            pieces,
-            batch::length_in_bytes(&self.geometry, pieces),
-            now,
-        );
-        self.alarm.wake_by(deadline);
+        neighbour.record_batch_request(pieces, now);
         for piece in pieces.iter() {
             self.pieces.mark_requested(piece);
         }

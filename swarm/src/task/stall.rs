@@ -23,6 +23,8 @@ pub(super) struct StalledPieces {
     /// When a batch last waited for this node's disk. For a short while afterwards,
     /// `upstream_trial` does not count the peers as slow.
     pub(super) waited_for_disk_at: Option<Instant>,
+    /// The node's `Liveness::slack`.
+    pub(super) slack: Duration,
 }
 
 impl StalledPieces {
@@ -48,12 +50,13 @@ impl StalledPieces {
         // A sender may serve `PIECES_SERVED_AHEAD_MAX` other pieces first. However fast the link, a
         // holder is not blamed for withholding a piece before `withhold_timeout_min`. Until a piece
         // has been timed, the timeout is twice that minimum.
-        let queue_time = self
-            .piece_time
-            .map_or(tuning.withhold_timeout_min * 2, |average| {
-                average * PIECES_SERVED_AHEAD_MAX
-            });
-        queue_time.max(tuning.withhold_timeout_min)
+        let queue_time = self.queue_time().unwrap_or(tuning.withhold_timeout_min * 2);
+        queue_time.max(tuning.withhold_timeout_min) + self.slack
+    }
+
+    /// The longest time that a piece takes from a peer which is about as fast as the others.
+    pub(super) fn queue_time(&self) -> Option<Duration> {
+        Some(self.piece_time? * PIECES_SERVED_AHEAD_MAX)
     }
 
     /// Replaces the awaited pieces with `awaited`. A piece that was awaited before continues its

@@ -38,6 +38,9 @@ use crate::times;
 /// `UpstreamRuns::record_preparing` restarts this time, for up to [`times::LONGEST_WAIT`] in all.
 pub const FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// How often a run renews its lease. A second home takes a fetcher for gone after `times::SILENCE`.
+const RENEWAL_INTERVAL: Duration = Duration::from_millis(300);
+
 /// Limit on the batches of a run that the code that does the IO may read but has not yet passed to
 /// `handle_upstream_pieces`. Each batch has at least one piece.
 pub const READ_AHEAD_BATCHES_MAX: u32 = READ_AHEAD_PIECES;
@@ -634,7 +637,7 @@ impl UpstreamRuns {
             });
         }
         let is_due = |run: &&mut Run| {
-            let needs_renewal = now >= run.reported_to_home_at + times::SIGN_OF_LIFE;
+            let needs_renewal = now >= run.reported_to_home_at + RENEWAL_INTERVAL;
             run.lease.is_some_and(|(lease_home, _)| lease_home == home)
                 && (run.has_unreported_pieces || needs_renewal)
         };
@@ -642,8 +645,7 @@ impl UpstreamRuns {
         // goes first, so that no lease expires.
         let due = self.runs.values_mut().filter(is_due);
         let run = due.min_by_key(|run| run.reported_to_home_at)?;
-        let is_active = now.saturating_duration_since(run.last_active) < times::SIGN_OF_LIFE * 2
-            || run.response != ResponseState::Streaming;
+        let is_active = !run.has_stalled(now);
         // If the response has stalled, the report does not renew the lease, which then expires. The
         // report is still sent, to show the home that this node is alive.
         let renewed = run.lease.filter(|_| run.has_unreported_pieces || is_active);
@@ -668,7 +670,7 @@ impl UpstreamRuns {
         let runs = self.runs.values().flat_map(|run| {
             let renewal_at = run
                 .lease
-                .map(|_| run.reported_to_home_at + times::SIGN_OF_LIFE);
+                .map(|_| run.reported_to_home_at + RENEWAL_INTERVAL);
             [
                 renewal_at,
                 (run.credited_piece_count > 0).then(|| run.last_active + run.silence_timeout()),

@@ -25,6 +25,10 @@ const FIRST_TRIAL_DIVISOR: u32 = 64;
 /// The factor by which a run grows after each trial that the upstream wins.
 const TRIAL_GROWTH_FACTOR: u32 = 4;
 
+/// The least time that the peers would need for the pieces of a trial. A shorter trial would
+/// measure the upstream's latency, and not its rate.
+const TRIAL_TIME_MIN: Duration = Duration::from_millis(300);
+
 impl Downloader {
     /// Handles the node's finding that its peers are slow, and plans a trial if one is possible.
     /// `peers_bytes_per_second` is an upper bound on the rate of all peers together.
@@ -58,11 +62,8 @@ impl Downloader {
             .filter(|piece| has_exporters || self.is_offered(*piece))
             .count() as u32;
         let default_piece_count = (self.geometry.pieces() / FIRST_TRIAL_DIVISOR).max(2);
-        // The peers send this many pieces in `times::SIGN_OF_LIFE`. A shorter trial would measure
-        // the upstream's latency, and not its rate.
-        let measurable_piece_count_min = times::SIGN_OF_LIFE
-            .div_duration_f64(peers_time_per_piece)
-            .ceil() as u32;
+        let measurable_piece_count_min =
+            TRIAL_TIME_MIN.div_duration_f64(peers_time_per_piece).ceil() as u32;
         // Peers below `SLOW_PEERS_BYTES_PER_SECOND` are slow on any network, and the trial keeps
         // its default length. Faster peers count as slow only because this node's total download
         // rate, from peers and upstreams together, has once been at least `FAR_FASTER_FACTOR` times

@@ -27,7 +27,7 @@ const JOBS_MAX: NonZeroUsize = NonZeroUsize::new(16384).unwrap();
 const CLAIM_TERM_MAX: Duration = Duration::from_secs(24 * 3600);
 
 /// How long a finished job cannot be claimed, so that its result reaches the other members first.
-const DONE_TIME: Duration = times::SIGN_OF_LIFE;
+const DONE_TIME: Duration = Duration::from_millis(300);
 
 /// The outcome of an attempt to claim a job.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

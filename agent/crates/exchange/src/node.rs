@@ -31,7 +31,7 @@ use darter_transport::Transport;
 use futures_util::stream::{BoxStream, SelectAll};
 use futures_util::{FutureExt as _, StreamExt as _};
 use tokio::sync::{broadcast, mpsc, oneshot, watch};
-use tokio::task::JoinHandle;
+use tokio::task::{JoinHandle, JoinSet};
 
 use self::calls::{CallOutcome, PendingCalls};
 use self::uploads::UploadSignals;
@@ -40,6 +40,7 @@ use crate::gossip::search::HolderSearch;
 use crate::gossip::tracker::{GossipTracker, TrackerEvent};
 use crate::gossip::view::AgentView;
 use crate::gossip::{Gossip, Roster};
+use crate::peer;
 use crate::pull::task::{EventContext, PullInput, PullIo, PullQueue};
 use crate::upload::requests::{PeerRequest, PeerRequests};
 
@@ -199,6 +200,7 @@ struct NodeLoop<'a, T> {
     next_maintenance_at: Instant,
     calls: PendingCalls<'a, T>,
     uploads: UploadSignals,
+    probes: JoinSet<()>,
     /// Publishes the node's knowledge of which members respond. Other tokio tasks compute homes
     /// from it.
     reachability: watch::Sender<Reachability>,
@@ -222,6 +224,7 @@ impl<'a, T: Tracker + 'static> NodeLoop<'a, T> {
             next_maintenance_at: now,
             calls,
             uploads: UploadSignals::default(),
+            probes: JoinSet::new(),
             reachability,
         }
     }
@@ -328,7 +331,10 @@ impl<'a, T: Tracker + 'static> NodeLoop<'a, T> {
 
     fn handle_membership_event(&mut self, event: MembershipEvent) {
         match event {
-            MembershipEvent::Down(member) => self.node.handle_member_down(member),
+            MembershipEvent::Down(member) => {
+                self.node
+                    .handle_member_down(member, &*self.node_view, clock::now())
+            }
             // A member that has removed a blob is no longer a holder of it. If this node is the
             // task's home, it acts as if the member had made the call ServiceDown, with which a
             // member leaves a task.
@@ -385,6 +391,7 @@ impl<'a, T: Tracker + 'static> NodeLoop<'a, T> {
                         pull.announce_pieces(&peers, &pieces);
                     }
                 }
+                NodeOutput::Probe(member) => self.probe(member),
                 // Gossip says how many quarters of the blob this node has, and not which pieces.
                 NodeOutput::GossipProgress(task, geometry, quarters) => {
                     if let Some(pull) = self.pulls.get(&task) {
@@ -420,6 +427,17 @@ impl<'a, T: Tracker + 'static> NodeLoop<'a, T> {
                 }
             }
         }
+    }
+
+    fn probe(&mut self, member: NodeId) {
+        while self.probes.try_join_next().is_some() {}
+        let node_view = self.node_view.clone();
+        self.probes.spawn(async move {
+            if let Some((transport, peer)) = node_view.transport_to(member) {
+                // The node judges by the packets that arrive, so the outcome does not matter.
+                let _ = tokio::time::timeout(times::STALE, peer::probe(transport, peer)).await;
+            }
+        });
     }
 
     /// Closes those of the changed pulls that have an outcome.

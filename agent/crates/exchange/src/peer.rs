@@ -124,22 +124,15 @@ pub async fn wait_for_turn(
 }
 
 async fn receive_turn(mut stream: PeerStream) -> Result<OfferedTurn, PeerError> {
-    loop {
-        match stream.receive::<TurnReply>().await? {
-            Some(TurnReply::Turn { ticket, suggested }) => {
-                return Ok(OfferedTurn {
-                    ticket: TurnTicket(ticket),
-                    suggested_piece: suggested,
-                    turn_stream: TurnStream(stream),
-                });
-            }
-            Some(TurnReply::Busy) => return Err(PeerError::Busy),
-            Some(TurnReply::NotCached) => return Err(PeerError::PieceMissing),
-            // The peer may send `Queued` any number of times: the `swarm` crate detects a silent
-            // peer, and waiting costs nothing.
-            Some(TurnReply::Queued) => {}
-            None => return Err(PeerError::InvalidResponse("no answer")),
-        }
+    match stream.receive::<TurnReply>().await? {
+        Some(TurnReply::Turn { ticket, suggested }) => Ok(OfferedTurn {
+            ticket: TurnTicket(ticket),
+            suggested_piece: suggested,
+            turn_stream: TurnStream(stream),
+        }),
+        Some(TurnReply::Busy) => Err(PeerError::Busy),
+        Some(TurnReply::NotCached) => Err(PeerError::PieceMissing),
+        None => Err(PeerError::InvalidResponse("no answer")),
     }
 }
 
@@ -264,6 +257,13 @@ pub async fn call(transport: &Transport, peer: Peer, call: Call) -> Result<Reply
     let mut stream = transport.open(peer).await?;
     stream.send_last(&OpeningFrame::Call(call)).await?;
     stream.receive().await?.ok_or(NetError::AbortedByPeer)
+}
+
+/// Makes `peer` send a packet. The node sees that in the peer's count of packets.
+pub(crate) async fn probe(transport: &Transport, peer: Peer) -> Result<(), NetError> {
+    let mut stream = transport.open(peer).await?;
+    stream.send_last(&OpeningFrame::Probe).await?;
+    stream.receive::<()>().await.map(drop)
 }
 
 /// Opens a session for a task and exchanges offers with the peer. An [`Offer`] lists the pieces

@@ -83,6 +83,14 @@ impl PeerProbes {
         is_up.await || self.has_left()
     }
 
+    /// Returns the number of other members.
+    #[must_use]
+    pub fn peer_count(&self) -> usize {
+        self.members
+            .roster()
+            .map_or(0, |roster| roster.other_members.len())
+    }
+
     /// Returns whether this agent is stopping, and can no longer ask any member.
     #[must_use]
     pub fn has_left(&self) -> bool {

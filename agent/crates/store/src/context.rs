@@ -90,6 +90,8 @@ pub struct Store {
     /// Tells the subscribers of [`Store::subscribe_to_removals`] about the blobs that have left the
     /// store.
     pub(crate) removal_sender: broadcast::Sender<TaskId>,
+    /// Announces the tasks that enter the index.
+    pub(crate) addition_sender: broadcast::Sender<TaskId>,
     /// The blobs in the runtime's store that are to be imported (read, verified and signed) before
     /// all others, for example because a home is searching for their holders. See
     /// [`Store::request_import`].

@@ -195,6 +195,7 @@ impl Store {
                     runtime_blobs::IMPORT_BACKLOG_MAX,
                 ),
                 removal_sender: broadcast::Sender::new(REMOVAL_BACKLOG),
+                addition_sender: broadcast::Sender::new(REMOVAL_BACKLOG),
                 unwritable_reason: Mutex::default(),
                 free_bytes_after_sweep: AtomicU64::new(u64::MAX),
                 used_bytes_upper_bound: AtomicU64::new(u64::MAX),
@@ -338,6 +339,13 @@ impl Store {
     #[must_use]
     pub fn subscribe_to_removals(&self) -> broadcast::Receiver<TaskId> {
         self.removal_sender.subscribe()
+    }
+
+    /// Returns the IDs of all blobs, and a subscription to those that are added from now on.
+    #[must_use]
+    pub fn task_ids_and_additions(&self) -> (Vec<TaskId>, broadcast::Receiver<TaskId>) {
+        let additions = self.addition_sender.subscribe();
+        (lock(&self.index).keys().copied().collect(), additions)
     }
 
     /// Returns the pool of buffers for arriving pieces.

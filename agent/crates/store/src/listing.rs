@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
+use std::time::SystemTime;
 
 use darter_tracker::Digest;
 
@@ -92,6 +93,16 @@ pub(super) fn external_blobs(directory: &CacheDirectory) -> io::Result<Vec<Diges
 /// of container runtimes and OCI images.
 pub(super) fn runtime_blobs(runtime_directory: &Path) -> io::Result<Vec<Digest>> {
     digests(runtime_directory, "")
+}
+
+/// Whether such a directory has gained or lost a blob at or after `time`.
+pub(super) fn has_changed_since(runtime_directory: &Path, time: SystemTime) -> bool {
+    ALGORITHMS.iter().any(|algorithm| {
+        let metadata = std::fs::metadata(runtime_directory.join(algorithm));
+        metadata
+            .and_then(|metadata| metadata.modified())
+            .is_ok_and(|at| at >= time)
+    })
 }
 
 /// Returns the digests of the files `<algorithm>/<hex><suffix>` below `root`.

@@ -89,6 +89,16 @@ impl Store {
         self.context.directory.runtime_blob_dir().is_some()
     }
 
+    /// Returns all blobs of the runtime, or none if they are the same as at `time`. Blocking.
+    #[must_use]
+    pub fn runtime_blobs_if_changed_since(&self, time: SystemTime) -> Vec<TaskId> {
+        let directory = self.context.directory.runtime_blob_dir();
+        let changed = directory.filter(|directory| listing::has_changed_since(directory, time));
+        // `importable_runtime_blobs` reports a directory that cannot be read.
+        let digests = changed.and_then(|directory| listing::runtime_blobs(directory).ok());
+        digests.into_iter().flatten().map(TaskId::blob).collect()
+    }
+
     /// Asks for a file of the runtime to be imported ahead of the others that await their import.
     pub fn request_import(&self, task: TaskId) {
         // Without a runtime there is no receiver.
@@ -299,6 +309,7 @@ impl Store {
         self.write_external_journal(task, geometry, proofs, midstates, location)?;
         let blob = new_external_blob(&self.context, task, geometry, Duration::ZERO, location);
         lock(&self.index).insert(task, Arc::new(blob));
+        let _ = self.addition_sender.send(task);
         Ok(true)
     }
 

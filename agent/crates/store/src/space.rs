@@ -154,6 +154,7 @@ impl Store {
         ));
         blob.with_state(|state| state.provisional_since = Some(clock::now()));
         lock(&self.index).insert(*task, Arc::clone(&blob));
+        let _ = self.addition_sender.send(*task);
         lock(&self.opened_for_write).insert(*task);
         Ok(blob)
     }

@@ -235,17 +235,11 @@ impl Transport {
         self.shared.live_connections.packets_received(peer)
     }
 
-    /// Returns the number of packets sent to `peer` on its live QUIC connections. Those packets
-    /// show the peer that this process is alive.
-    pub fn quic_packets_sent(&self, peer: NodeId) -> u64 {
-        self.shared.live_connections.quic_packets_sent(peer)
-    }
-
     /// Opens a stream to `peer` for small messages. It uses QUIC, except in TCP mode, where QUIC is
     /// only the fallback. Fails if another member responds at the peer's address. The peer sees the
     /// stream once the first bytes are sent.
     ///
-    /// A dial takes at most 3 s. If the peer allows no further stream, the call waits at most 3 s
+    /// A dial takes at most 10 s. If the peer allows no further stream, the call waits at most 3 s
     /// for one. A connection that turns out to be dead is replaced once, but a failed dial is not
     /// repeated. Cancel safe.
     ///

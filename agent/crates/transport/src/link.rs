@@ -67,21 +67,10 @@ impl LiveConnections {
         let reads = lock(&self.tcp)
             .get(&peer)
             .map_or(0, |tcp| tcp.read_count.load(Ordering::Relaxed));
-        reads + self.datagrams(peer, |stats| stats.udp_rx.datagrams)
-    }
-
-    /// Counts the UDP datagrams sent on the live QUIC connections with `peer`.
-    pub(super) fn quic_packets_sent(&self, peer: NodeId) -> u64 {
-        self.datagrams(peer, |stats| stats.udp_tx.datagrams)
-    }
-
-    fn datagrams(&self, peer: NodeId, counter: impl Fn(quinn::ConnectionStats) -> u64) -> u64 {
-        lock(&self.quic)
-            .get(&peer)
-            .into_iter()
-            .flatten()
-            .map(|connection| counter(connection.stats()))
-            .sum()
+        let quic = lock(&self.quic);
+        let connections = quic.get(&peer).into_iter().flatten();
+        let datagrams = connections.map(|connection| connection.stats().udp_rx.datagrams);
+        reads + datagrams.sum::<u64>()
     }
 
     /// Returns the counter of TCP reads for `peer`. It is part of `packets_received` until

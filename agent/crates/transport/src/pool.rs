@@ -210,7 +210,7 @@ impl QuicPool {
             let remote = incoming.remote_address().ip().to_canonical();
             self.handshakes.spawn(
                 remote,
-                tasks::handshake(incoming, self.timing.handshake_timeout),
+                tasks::handshake(incoming, self.timing.quic_handshake_timeout()),
             );
         }
     }

@@ -23,15 +23,15 @@ use crate::weak_socket::WeakSocket;
 /// The timeouts of a connection, in one struct so that tests can shorten them.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Timing {
-    /// The handshake timeout. Two round trips take milliseconds, but can take seconds on a
-    /// congested link or when fifty members start at once on one machine. No client waits for the
-    /// handshake, because the pull uses the upstream meanwhile.
+    /// The timeout of a TCP handshake. Pieces use QUIC meanwhile.
     pub(super) handshake_timeout: Duration,
-    /// A connection on which nothing has arrived for this long is dead. Callers set their own
-    /// deadlines for requests.
+    /// A connection on which nothing has arrived for this long is dead, and a QUIC handshake gets a
+    /// third of it. Callers find silent members far sooner. A short timeout would only make starved
+    /// agents repeat their handshakes, and idle ones send more keep-alives.
+    pub(super) connection_timeout: Duration,
+    /// A TCP stream on which nothing has arrived for this long is aborted.
     pub(super) silence_timeout: Duration,
-    /// The keep-alive interval. Two consecutive keep-alives may be lost before `silence_timeout`
-    /// expires.
+    /// The keep-alive interval of a TCP stream.
     pub(super) keep_alive_interval: Duration,
     /// How long a connection without streams stays open. This time covers the gap between the
     /// downloads of two layers of one image. The value applies to the side that has dialled a QUIC
@@ -43,10 +43,15 @@ impl Timing {
     /// The values that an agent uses outside tests.
     pub(super) const DEFAULT: Self = Self {
         handshake_timeout: Duration::from_secs(3),
+        connection_timeout: Duration::from_secs(30),
         silence_timeout: Duration::from_secs(5),
         keep_alive_interval: Duration::from_millis(1500),
         unused_timeout: Duration::from_secs(60),
     };
+
+    pub(super) fn quic_handshake_timeout(&self) -> Duration {
+        self.connection_timeout / 3
+    }
 }
 
 /// Concurrent streams that a peer may open on one connection: enough for the concurrent requests of
@@ -171,7 +176,7 @@ fn transport_config(timing: &Timing) -> Arc<TransportConfig> {
     acks.ack_eliciting_threshold(VarInt::from_u32(ACK_THRESHOLD))
         .max_ack_delay(Some(ACK_DELAY_MAX));
     let idle_timeout_ms =
-        VarInt::from_u32(u32::try_from(timing.silence_timeout.as_millis()).unwrap_or(u32::MAX));
+        VarInt::from_u32(u32::try_from(timing.connection_timeout.as_millis()).unwrap_or(u32::MAX));
 
     let mut transport = TransportConfig::default();
     transport
@@ -186,7 +191,7 @@ fn transport_config(timing: &Timing) -> Arc<TransportConfig> {
         .mtu_discovery_config(Some(mtu_discovery))
         .ack_frequency_config(Some(acks))
         .max_idle_timeout(Some(IdleTimeout::from(idle_timeout_ms)))
-        .keep_alive_interval(Some(timing.keep_alive_interval));
+        .keep_alive_interval(Some(timing.connection_timeout / 3));
     Arc::new(transport)
 }
 

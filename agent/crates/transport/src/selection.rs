@@ -57,7 +57,7 @@ pub(super) fn udp_head_start(last_dial_was_tunnelled: bool) -> Duration {
 /// full-size packets, as happens if a host's MTU exceeds the network's.
 ///
 /// The timeout does not apply to tunnels. In automatic mode, the other TCP streams carry only
-/// pieces, and the peer that uploads them sends a keep-alive every 300 ms while the pieces wait to
+/// pieces, and the peer that uploads them sends a keep-alive each second while the pieces wait to
 /// be sent. The timeout is then `times::GONE`, the silence after which the swarm abandons a member.
 /// In TCP mode, TCP streams also carry calls and sessions, which may be silent for up to
 /// `silence_timeout`, the limit for any connection.

@@ -54,7 +54,6 @@ fn a_home_that_returns_from_a_stall_delays_nobody() {
 }
 
 #[test]
-#[ignore = "it costs up to 1.014 copies"]
 fn a_home_that_returns_from_a_stall_costs_little() {
     for (copies, _) in stalled_home() {
         assert!(copies < 1.01, "{copies}");

@@ -124,14 +124,7 @@ fn the_home_dies() {
 
 #[test]
 fn the_home_and_its_first_standby_die() {
-    play(0, |world| kill(world, homes(world, 2)))
-        .check_copies("two homes killed", [1.06, 1.15, 1.20]);
-}
-
-#[test]
-#[ignore = "a lease that is given back makes all leases wait 2 s for a search of dead members"]
-fn readers_wait_little_when_two_homes_die() {
-    play(0, |world| kill(world, homes(world, 2))).check_stalls("two homes killed", ONE_SECOND);
+    play(0, |world| kill(world, homes(world, 2))).check("two homes killed", KILLED, ONE_SECOND);
 }
 
 #[test]
@@ -156,7 +149,7 @@ fn three_freeze_for_twenty_seconds() {
         frozen
     };
     // At worst all three are fetchers, and the first three homes.
-    play(0, scene).check("three frozen", [1.08, 1.20, 1.25], ONE_SECOND);
+    play(0, scene).check("three frozen", [1.06, 1.15, 1.25], ONE_SECOND);
 }
 
 #[test]
@@ -214,7 +207,11 @@ fn the_rest_finish_when_a_fifth_of_the_members_are_faulty() {
     stalls.sort_unstable();
     let half = copies[copies.len() / 2];
     let most = copies[copies.len() - 1];
-    assert!(half <= 1.05 && most <= 1.5, "p50 {half:.3} max {most:.3}");
+    // In about half of the seeds a faulty member fetches, so a short series has no stable median.
+    assert!(
+        (half <= 1.05 || !is_long_run()) && most <= 1.5,
+        "p50 {half:.3} max {most:.3}"
+    );
     // A live member that withholds its pieces is dropped after this time. That costs one wait in
     // total, not one per piece.
     let stall = stalls[stalls.len() * 99 / 100];

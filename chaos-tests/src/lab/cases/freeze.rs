@@ -13,7 +13,6 @@ const FROZEN: Duration = Duration::from_secs(20);
 
 /// Limit on the origin's traffic, in copies of the image. It is higher than for a kill, because a
 /// frozen agent's kernel keeps filling its receive buffers with bytes that others must refetch.
-/// Also, every client that waits for a frozen home makes its agent fetch a piece without a lease.
 /// Twelve runs of this case alone, with a debug build on two cores, gave 1.04 to 1.10.
 const ORIGIN_SHARE_MAX: f64 = 1.20;
 

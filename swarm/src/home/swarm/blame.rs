@@ -85,13 +85,7 @@ impl Swarm {
 
     /// Records that `accused` has failed `complainant`. `is_mere_silence` means that `accused` has
     /// only not responded.
-    pub(in crate::home) fn blame(
-        &mut self,
-        accused: NodeId,
-        complainant: NodeId,
-        is_mere_silence: bool,
-        now: Instant,
-    ) {
+    fn blame(&mut self, accused: NodeId, complainant: NodeId, is_mere_silence: bool, now: Instant) {
         if let Some(member) = self.members.get_mut(&accused) {
             member
                 .blamed_by
@@ -126,6 +120,23 @@ impl Swarm {
             if self.banned(now).contains(&accused) {
                 self.leases.release_all(accused);
             }
+        }
+    }
+
+    /// Bans `accused` on the home's own evidence, which counts as two complaints.
+    pub(in crate::home) fn ban(&mut self, accused: NodeId, victim: NodeId, now: Instant) {
+        let is_mere_silence = false;
+        self.blame(accused, victim, is_mere_silence, now);
+        // No other complaint names the accused as its complainant.
+        self.blame(accused, accused, is_mere_silence, now);
+    }
+
+    /// Bans the fetchers that are far slower than another. Others then fetch the rest of their
+    /// runs, and also the pieces that only they have.
+    pub(super) fn ban_overtaken_fetchers(&mut self, now: Instant) {
+        for (slow, fast) in self.leases.end_overtaken(now) {
+            tracing::debug!(task = %self.task, %slow, %fast, "a fetcher is too slow");
+            self.ban(slow, fast, now);
         }
     }
 
@@ -193,13 +204,9 @@ impl Swarm {
             let Some(member) = self.members.get(*node) else {
                 return false;
             };
-            // `leases` has the timeout after which a member is silent, even one without a lease.
-            let is_alive = member
-                .last_seen
-                .is_some_and(|last_seen| !self.leases.is_silent(**node, last_seen, now));
             // A first silence does not count while this home sees the member alive.
             let counts_towards_ban = |complaint: &&Complaint| {
-                complaint.is_fresh(now) && !(complaint.is_first_silence && is_alive)
+                complaint.is_fresh(now) && (!complaint.is_first_silence || member.is_silent)
             };
             member.blamed_by.values().filter(counts_towards_ban).count() >= quorum
         };

@@ -1,4 +1,4 @@
-//! Chooses the run to lease to a member, and the retry delay for a member that gets none.
+//! Chooses the run to lease to a member.
 //!
 //! A *run* is a range of pieces that its *fetcher* gets from the upstream with one request. The
 //! *caller* is the member that asks for a lease. A *holder* here is a member that has a given
@@ -9,7 +9,7 @@
 //! the pieces that its members have or are fetching (see the module `bridge`).
 
 use std::collections::BTreeSet;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use darter_tracker::{
     Bitmap, Geometry, Lease, LeaseId, NodeId, PieceIndex, PieceRange, PullPieceRequest,
@@ -151,6 +151,19 @@ impl LeaseRequest<'_> {
         })
     }
 
+    /// Returns the end of another member's run, if that member has all leases and its rate has
+    /// never been compared with another's. Its lease then ends early, so no piece is fetched twice.
+    fn run_for_comparison(&self) -> Option<PieceRange> {
+        let is_ordinary_pull = !self.is_partial_read && !self.is_final_request;
+        let is_banned = self.banned.contains(&self.caller);
+        if !is_ordinary_pull || is_banned || self.defers_to_other_home || self.is_at_limit() {
+            return None;
+        }
+        self.swarm
+            .leases
+            .end_of_unrivalled_run(self.caller, self.now)
+    }
+
     /// Whether the task or the caller has as many runs as it may.
     fn is_at_limit(&self) -> bool {
         let leases = &self.swarm.leases;
@@ -160,7 +173,8 @@ impl LeaseRequest<'_> {
         // that the members which ask for no long runs cannot take all leases.
         let usual_piece_count = self.usual_piece_count(self.geometry.pieces());
         let total_max = total_max + usize::from(self.requested_piece_count > usual_piece_count);
-        let is_task_full = leases.run_count() - self.stuck_fetchers.len() >= total_max
+        let run_count = leases.run_count_within_share(per_member_max);
+        let is_task_full = run_count.saturating_sub(self.stuck_fetchers.len()) >= total_max
             || self.swarm.is_first_fetcher_alone(self.now);
         // If a member may have several runs, those with at most `READ_AHEAD_PIECES` pieces left do
         // not count, because they are about to end.
@@ -266,6 +280,7 @@ impl Swarm {
         lease_request
             .urgent_run()
             .or_else(|| lease_request.regular_run())
+            .or_else(|| lease_request.run_for_comparison())
     }
 
     /// Returns the leading pieces of `run` that `caller` may fetch although members have them, for
@@ -288,7 +303,11 @@ impl Swarm {
                 .is_some_and(|member| !member.is_complete());
             node != caller && is_pulling && now < at + times::BACKOFF_MAX
         });
-        if is_reserved_for_other || self.banned(now).contains(&caller) {
+        // A home that has just taken over does not know which pieces are new to the cluster.
+        let has_just_taken_over = self
+            .leasing_deferred_until
+            .is_some_and(|at| now < at + times::STALE);
+        if is_reserved_for_other || has_just_taken_over || self.banned(now).contains(&caller) {
             return None;
         }
         let geometry = self.geometry?;
@@ -390,26 +409,5 @@ impl Swarm {
         self.leasing_deferred_until.is_none()
             && !self.has_holders()
             && self.leases.is_in_lone_fetcher_period(now)
-    }
-
-    /// The retry delay for a member that got no lease.
-    pub(super) fn retry_after(&self, now: Instant) -> Duration {
-        // Other members should start fetching as soon as the first fetcher no longer has to fetch
-        // alone.
-        let delay = if self.is_first_fetcher_alone(now) {
-            times::REPEAT_DELAY_MIN
-        } else if self.zones.count() > 1 {
-            // Pieces enter a zone only when one of the zone's members calls this home, so members
-            // call often.
-            times::PULSE
-        } else {
-            // This is the ordinary interval at which a waiting member polls. `SILENCE` is used only
-            // for its length.
-            times::SILENCE
-        };
-        // The member asks sooner if the limit on concurrent runs may be about to rise.
-        let delay = delay.min(self.leases.retry_delay_max(now).unwrap_or(delay));
-        // Longer delays in a large swarm bound the rate of calls to this home.
-        delay.max(times::POLL_INTERVAL_PER_MEMBER * self.members.len() as u32)
     }
 }

@@ -6,7 +6,7 @@ use darter_tracker::NodeId;
 use rand::Rng;
 
 use super::Swarm;
-use crate::home::introductions::{DEGREE, DEGREE_MAX, NEWCOMER_DEGREE};
+use crate::home::introductions::{DEGREE_MAX, degree};
 use crate::times;
 
 impl Swarm {
@@ -21,11 +21,9 @@ impl Swarm {
         rng: &mut impl Rng,
     ) -> Vec<NodeId> {
         let hidden = self.members_hidden_from(caller, now);
-        // A member's *degree* is the number of its neighbours, and `DEGREE_MAX` is its limit. In a
-        // swarm of more than `DEGREE_MAX` members, a member gets a lower degree until `SILENCE` has
-        // passed since it registered. Otherwise the earlier members would soon reach the limit, and
-        // could not be introduced to those that register next. `SILENCE` is used here only for its
-        // length.
+        // In a large swarm, a newcomer gets half of its neighbours at once, and the rest as later
+        // members are introduced to it. Otherwise the earlier members would soon reach
+        // `DEGREE_MAX`, and the graph would become a chain.
         let registered_at = self
             .members
             .get(&caller)
@@ -33,7 +31,7 @@ impl Swarm {
         let is_newcomer = registered_at
             .is_some_and(|at| now.saturating_duration_since(at) < times::SILENCE)
             && self.members.len() > DEGREE_MAX;
-        let degree = if is_newcomer { NEWCOMER_DEGREE } else { DEGREE };
+        let degree = degree(self.piece_count()) / if is_newcomer { 2 } else { 1 };
         let mut neighbours = self.introductions.introduce(caller, degree, &hidden, rng);
         // The full list is sent only now and then, because neighbour ids make up most of the
         // traffic of a home with thousands of members.

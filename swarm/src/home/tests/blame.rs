@@ -93,9 +93,12 @@ fn reported_silence_counts_if_confirmed_or_repeated() {
     complain_both(&mut rig);
     assert!(is_named(&mut rig), "something has just come from it");
     rig.now += times::SILENCE;
+    rig.home
+        .handle_pulse(&[node(1)].into(), Duration::ZERO, rig.now);
     assert!(!is_named(&mut rig), "it is silent to the home as well");
     assert!(rig.home.members_to_watch(rig.now).contains(&node(1)));
-    rig.home.handle_alive(node(1), rig.now);
+    rig.home
+        .handle_pulse(&BTreeSet::new(), Duration::ZERO, rig.now);
     assert!(is_named(&mut rig));
     complain_both(&mut rig);
     assert!(

@@ -31,19 +31,13 @@ fn the_first_fetcher_runs_alone_until_its_first_piece() {
     }
 
     let (mut rig, _) = begun();
-    let alone = |rig: &mut HomeRig, until| {
-        while rig.now < until {
-            rig.now += times::PULSE;
-            rig.home.handle_alive(node(1), rig.now);
-        }
-    };
     let over = rig.now + Tuning::DEFAULT.lone_fetcher_period;
-    alone(&mut rig, over - times::PULSE);
+    rig.now = over - times::PULSE;
     assert!(matches!(
         rig.pull(2, None, true),
         PullPieceResponse::Wait { .. }
     ));
-    alone(&mut rig, over);
+    rig.now = over;
     assert!(rig.lease(2).pieces.first > PieceIndex(0), "it takes long");
 
     let (mut rig, mut lease) = begun();
@@ -92,7 +86,6 @@ fn a_lease_without_progress_expires_and_is_reassigned() {
     rig.register(2);
     let first = rig.lease(1);
     rig.now += Tuning::DEFAULT.lone_fetcher_period;
-    rig.home.handle_alive(node(1), rig.now);
     let second = rig.lease(2);
     assert!(!first.pieces.contains(second.pieces.first));
     rig.report(1, Some(first), 0, 3);
@@ -100,8 +93,6 @@ fn a_lease_without_progress_expires_and_is_reassigned() {
     let lapse = rig.now + times::TIMEOUT;
     while rig.now + Duration::from_millis(100) < lapse {
         rig.now += Duration::from_millis(100);
-        rig.home.handle_alive(node(1), rig.now);
-        rig.home.handle_alive(node(2), rig.now);
         assert_eq!(rig.home.members_to_watch(rig.now).len(), 2);
     }
     rig.now = lapse - Duration::from_millis(1);
@@ -139,13 +130,14 @@ fn the_lease_of_a_silent_fetcher_expires_early() {
         rig.register(byte);
     }
     let lease = rig.lease(1);
-    rig.now += times::SILENCE - Duration::from_millis(1);
+    rig.now += times::SILENCE;
     let urgent = Some(lease.pieces.first.0);
     assert!(!matches!(
         rig.pull(2, urgent, true),
         PullPieceResponse::Lease(other) if other.pieces.first == lease.pieces.first
     ));
-    rig.now += Duration::from_millis(1);
+    rig.home
+        .handle_pulse(&[node(1)].into(), Duration::ZERO, rig.now);
     let PullPieceResponse::Lease(single) = rig.pull(2, urgent, true) else {
         panic!("a reader waits for nobody silent")
     };
@@ -182,7 +174,6 @@ fn a_preparing_registry_gets_one_fetcher_until_it_delivers() {
     let first = rig.lease(1);
     works(&mut rig, 1, first);
     rig.now += times::BACKOFF / 2;
-    rig.home.handle_alive(node(1), rig.now);
     assert!(matches!(
         rig.pull(2, None, true),
         PullPieceResponse::Wait {

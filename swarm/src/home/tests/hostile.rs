@@ -45,7 +45,8 @@ fn pull_all(rig: &mut HomeRig, byte: u8, mut disturb: impl FnMut(&mut HomeRig, u
             rig.report(byte, lease, run.first.0, run.count);
         }
         rig.now += times::PULSE;
-        rig.home.handle_pulse([node(byte), node(LIAR)], rig.now);
+        rig.home
+            .handle_pulse(&BTreeSet::new(), Duration::ZERO, rig.now);
         if have.prefix() > next {
             since = rig.now;
         }

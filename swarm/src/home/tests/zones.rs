@@ -158,3 +158,13 @@ fn a_partial_read_beside_the_holder_does_not_spare_it() {
     partial_read(&mut rig, 11, batch::single(PieceIndex(7)));
     assert_eq!(imports(&mut rig, 20, None), [0]);
 }
+
+#[test]
+fn the_first_member_of_each_zone_keeps_the_blob() {
+    let pullers = [11, 12, 13, 14, 20, 21, 30];
+    let mut rig = zoned_rig(&pullers);
+    let advertisers = pullers
+        .into_iter()
+        .filter(|byte| rig.register(*byte).advertise);
+    assert_eq!(Vec::from_iter(advertisers), [11, 12, 13, 20, 30]);
+}

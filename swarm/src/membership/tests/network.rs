@@ -31,6 +31,8 @@ struct MembershipNode {
 
 pub(super) struct VirtualNetwork {
     pub(super) loss: f64,
+    /// The longest time for which a datagram waits for the CPU of a starved recipient.
+    pub(super) lag_max: Duration,
     /// Members below this number are partitioned from the rest.
     pub(super) split: Option<usize>,
     /// Whether UDP from one member to another is dropped.
@@ -76,6 +78,7 @@ impl VirtualNetwork {
     pub(super) fn new(seed: u64) -> Self {
         Self {
             loss: 0.0,
+            lag_max: Duration::ZERO,
             split: None,
             drops_udp: |_, _| false,
             passes_tcp: false,
@@ -364,7 +367,10 @@ impl VirtualNetwork {
                 continue;
             }
             self.sent += 1;
-            let latency = Duration::from_micros(self.rng.random_range(300..1500));
+            let mut latency = Duration::from_micros(self.rng.random_range(300..1500));
+            if !self.lag_max.is_zero() {
+                latency += self.rng.random_range(Duration::ZERO..self.lag_max);
+            }
             self.in_flight.push(Reverse((
                 self.now + latency,
                 self.sent,

@@ -211,7 +211,9 @@ fn a_home_searches_again_when_a_fetcher_has_gone() {
         let mut request = RegisterRequest::new(task(1), Some(geometry()), Some(have));
         request.runs = vec![PieceRange { count: 2, ..ALL }];
         bench.call(Call::Register(request));
-        bench.node.handle_member_down(member(gone));
+        bench
+            .node
+            .handle_member_down(member(gone), &bench.view, bench.now);
         bench.node.handle_membership_change(&bench.view, bench.now);
         bench.call(register(1));
         assert_eq!(bench.has_searched(), searches, "member {gone}");

@@ -49,7 +49,6 @@ fn a_slow_batch_is_followed_by_a_single_piece() {
     let now = Instant::now();
     let mut task = at_full_speed(now);
     let later = now + times::BACKOFF;
-    task.handle_alive(PEER, later);
     task.handle_stored_pieces(PEER, range(16, 16), later);
     assert_eq!(take(&mut task, later), range(32, 1));
 }
@@ -64,8 +63,8 @@ fn all_pieces_of_an_ended_request_are_wanted_again() {
     assert_eq!(missing(&task), [range(16, 496)], "failed");
 
     let mut task = at_full_speed(now);
-    task.handle_timeout(now + times::SILENCE);
-    assert_eq!(missing(&task), [range(16, 496)], "timed out");
+    task.handle_pulse(&[PEER].into(), Duration::ZERO, now);
+    assert_eq!(missing(&task), [range(16, 496)], "silent");
 
     let mut task = at_full_speed(now);
     task.handle_stored_pieces(NodeId::from_bytes([2; 16]), range(20, 1), now);

@@ -215,13 +215,13 @@ fn a_free_slot_triggers_two_turn_requests() {
     }
     assert_eq!(ever.len(), 4, "busy peers are backed off");
     // These peers stay silent, and so do their replacements.
-    while ever.len() < 8 && now < start + Duration::from_secs(4) {
-        now += times::PULSE / 2;
-        task.handle_timeout(now);
+    for _ in 0..2 {
+        now += times::SILENCE;
+        let silent = task.awaited_neighbours().collect();
+        task.handle_pulse(&silent, Duration::ZERO, now);
         ever.extend(asked(&mut task));
     }
     assert_eq!(ever.len(), 8);
-    assert!(now < start + Duration::from_secs(3), "{:?}", now - start);
 }
 
 /// A peer that offers a reader's piece but withholds it does not block other work.
@@ -247,7 +247,6 @@ fn a_node_waiting_for_one_peer_still_requests_leases() {
     let mut now = start;
     while now < start + Duration::from_secs(3) {
         now += times::PULSE / 2;
-        task.handle_alive(idle, now);
         task.handle_timeout(now);
         while let Some(action) = task.poll_action() {
             let Action::CallPullPiece { request, .. } = action else {

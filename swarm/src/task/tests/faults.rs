@@ -120,13 +120,6 @@ impl DownloaderRig {
         );
     }
 
-    /// The client reads the available pieces and waits for the next.
-    fn read(&mut self) {
-        let next = self.task.stored_pieces().prefix().min(63);
-        self.task
-            .handle_reader_waiting(ReaderId(1), PieceIndex(next), self.now);
-    }
-
     fn pass(&mut self, time: Duration) {
         let end = self.now + time;
         while self.now < end {
@@ -304,7 +297,6 @@ fn a_lease_is_renewed_whatever_else_happens() {
             rig.task.handle_timeout(wake);
         }
         rig.now = pulse;
-        rig.task.handle_alive(node(HOME), pulse);
         for action in rig.actions() {
             match action {
                 Action::CallReportPiece { request, .. } => {
@@ -341,7 +333,10 @@ fn a_lease_is_renewed_whatever_else_happens() {
 fn refusing_homes_are_retried_with_backoff() {
     let mut rig = DownloaderRig::new(&[HOME, 1]);
     let mut registers = 0;
-    for _ in 0..100 {
+    for elapsed_ms in 0..2000 {
+        if elapsed_ms == 100 {
+            assert_eq!(registers, 2, "each was asked once");
+        }
         for action in rig.actions() {
             let Action::Register { home, .. } = action else {
                 continue;
@@ -355,13 +350,7 @@ fn refusing_homes_are_retried_with_backoff() {
         rig.now += Duration::from_millis(1);
         rig.task.handle_timeout(rig.now);
     }
-    assert_eq!(registers, 2, "each was asked once");
-    rig.pass(times::GONE);
-    assert_eq!(
-        rig.count(|action| matches!(action, Action::Register { .. })),
-        2,
-        "and each once more in two seconds"
-    );
+    assert_eq!(registers, 4, "and each once more in two seconds");
 }
 
 #[test]
@@ -393,43 +382,17 @@ fn an_out_of_range_lease_is_clamped() {
 }
 
 #[test]
-fn fetching_without_a_lease_ends_when_a_home_responds() {
-    let mut rig = DownloaderRig::new(&[HOME, SPARE, 1]);
-    let (run, pieces) = loop {
-        rig.pass(Duration::from_millis(100));
-        let begun = fetches(&rig.actions());
-        if let Some(pause) = begun.iter().find(|(_, pieces)| pieces.end() == 64) {
-            break *pause;
-        }
-        // While the homes are only late, pieces are fetched one at a time.
-        for (run, pieces) in begun {
-            rig.task.handle_upstream_piece(run, pieces.first, rig.now);
-            rig.read();
-        }
-    };
-    for piece in pieces.first.0..pieces.first.0 + 4 {
-        rig.now += Duration::from_millis(20);
-        rig.task
-            .handle_upstream_piece(run, PieceIndex(piece), rig.now);
-        rig.read();
+fn silent_homes_are_left_in_turn_and_nothing_is_fetched_without_a_lease() {
+    let mut rig = DownloaderRig::new(&[11, 12, 13, 14, 15, 1]);
+    let silent = (11..=15).map(node).collect();
+    for _ in 0..50 {
+        rig.pass(times::PULSE);
+        rig.task.handle_pulse(&silent, Duration::ZERO, rig.now);
     }
-    let home = rig.task.home().unwrap();
-    rig.registered(home.as_bytes()[0]);
-    let mut fetched = 0;
-    for piece in pieces.first.0 + 4..64 {
-        if rig.actions().contains(&Action::StopRun { run }) {
-            break;
-        }
-        fetched += 1;
-        rig.now += Duration::from_millis(20);
-        rig.task
-            .handle_upstream_piece(run, PieceIndex(piece), rig.now);
-        rig.read();
-    }
-    assert!(
-        fetched <= 3,
-        "{fetched} pieces more were fetched without a lease"
-    );
+    assert_eq!(rig.task.home(), Some(node(15)));
+    rig.unreachable(15);
+    assert_eq!(rig.task.home(), Some(node(1)));
+    assert_eq!(fetches(&rig.actions()), []);
 }
 
 #[test]
@@ -537,9 +500,6 @@ fn a_recent_holder_is_not_blamed_for_withholding() {
         let mut blamed = Vec::new();
         while rig.now <= end {
             rig.pass(times::PULSE);
-            [HOME, 2, 3]
-                .into_iter()
-                .for_each(|peer| rig.task.handle_alive(node(peer), rig.now));
             if end - rig.now < times::SILENCE {
                 rig.task.handle_have(node(3), &[run_of(0, 1)], rig.now);
             }
@@ -665,7 +625,6 @@ fn an_unshared_piece_comes_before_an_awaited_one() {
         has.insert(PieceIndex(40));
         rig.task.handle_session_opened(node(1), has, rig.now);
         rig.now += Tuning::DEFAULT.reader_priority_delay;
-        rig.task.handle_alive(node(1), rig.now);
         rig
     };
     let turn = |rig: &mut DownloaderRig, named: Option<u32>| {

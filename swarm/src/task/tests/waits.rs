@@ -32,12 +32,12 @@ fn a_holder_is_not_blamed_for_the_receivers_disk() {
         let start = Instant::now();
         let mut task = waiting(start);
         task.handle_turn(holder, None, true, start).unwrap();
-        for now in (1..80).map(|it| start + times::PULSE * it) {
+        for now in (1..120).map(|it| start + times::PULSE * it) {
             if is_storing {
                 task.handle_batch_awaiting_disk(holder, now);
                 assert!(!task.waits_for_peers(now));
             }
-            task.handle_timeout(now);
+            task.handle_pulse(&BTreeSet::new(), Duration::ZERO, now);
         }
         let is_cancelled = task
             .actions
@@ -49,14 +49,13 @@ fn a_holder_is_not_blamed_for_the_receivers_disk() {
 
 #[test]
 fn a_live_holder_that_gives_no_turn_does_not_cost_a_wait_for_each_piece() {
-    let [me, at, holder] = members();
+    let [me, at, _] = members();
     let start = Instant::now();
     let mut task = waiting(start);
     let mut home = Home::new(at, 1);
     let request = RegisterRequest::new(task.id, Some(task.geometry), None);
     task.handle_registered(at, &home.register(me, request, start).unwrap(), start);
     for now in (1..70).map(|it| start + times::PULSE * it) {
-        task.handle_alive(holder, now);
         let next = task
             .stored_pieces()
             .missing()

@@ -62,11 +62,9 @@ impl Downloader {
                 Some(usual_pace) => {
                     usual_pace >= FAR_FASTER_FACTOR * pace.max(1) && pieces_left > 2 * pace
                 }
-                None => {
-                    pieces_left > 4 * pace
-                        && (self.neighbours.is_empty()
-                            || unrequested_piece_count <= 2 * pieces_left)
-                }
+                None if self.neighbours.is_empty() => pieces_left > 4 * pace,
+                // In a rollout, a hedge of a few pieces wastes more than it can gain.
+                None => pieces_left > 4 * pace.max(1) && unrequested_piece_count <= 2 * pieces_left,
             };
             if is_slow && may_hedge {
                 tracing::debug!(task = %self.id, run = ?id, "a response is slow; asking again");

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use darter_tracker::{Bitmap, Geometry, LeaseId, NodeId, PieceIndex, PieceRange};
 
-use super::FIRST_BYTE_TIMEOUT;
+use super::{FIRST_BYTE_TIMEOUT, RENEWAL_INTERVAL};
 use crate::home::lease::READ_AHEAD_PIECES;
 use crate::retry::STALL_TIMEOUT;
 use crate::task::action::RunId;
@@ -143,6 +143,16 @@ impl Run {
         self.last_active = now;
         self.measured_since = now;
         self.measured_from_piece = self.next_piece;
+    }
+
+    /// Whether the response has begun, and has sent nothing for two renewals of its lease.
+    pub(super) fn has_stalled(&self, now: Instant) -> bool {
+        self.response == ResponseState::Streaming && now >= self.last_active + RENEWAL_INTERVAL * 2
+    }
+
+    /// Whether the run needs at most another second, at its rate so far.
+    pub(super) fn ends_soon(&self) -> bool {
+        f64::from(self.pieces.end().saturating_sub(self.next_piece)) <= self.pieces_per_second()
     }
 
     pub(super) fn will_deliver(&self, piece: PieceIndex) -> bool {

@@ -105,14 +105,13 @@ impl Downloader {
     pub(in crate::task) fn drive_runs(&mut self, now: Instant) {
         self.drop_dead_runs(now);
         self.drop_lost_trial(now);
+        self.drop_overtaken_runs(now);
         self.stop_losers_of_hedges();
         self.give_back_connections();
         self.hedge_slow_runs(now);
         self.prune_awaiting_upload(now);
         self.start_tail_runs(now);
-        let does_home_respond = !self
-            .link
-            .is_homeless_or_home_silent(&self.silence_timeouts, now);
+        let has_home = !self.link.is_homeless();
         let stop_actions = self.upstream_runs.end_unwanted(self.pieces.unwanted());
         self.actions.extend(stop_actions);
         // The long run does not read what tail runs deliver.
@@ -135,11 +134,8 @@ impl Downloader {
                 && run.next_piece + run.credited_piece_count < end
                 && run.is_wanted(self.pieces.unwanted())
             {
-                // Apart from hedges and tail runs, a run lacks a lease if `fallback` has started it
-                // while no home responded. Such a run gets no further credit while a home responds.
-                // While none does, the run must go on, because this node asks no peer for a piece
-                // that a run covers.
-                if run.lease.is_none() && !run.is_hedge_or_tail() && does_home_respond {
+                // A run that has begun while the pull was homeless must wait for its lease.
+                if run.lease.is_none() && !run.is_hedge_or_tail() && has_home {
                     // The time without credit must not count as silence of the upstream.
                     run.last_active = now;
                     break;
@@ -228,9 +224,24 @@ impl Downloader {
         let kept_count = share.max(upstream.partial_read_reader_count).max(1);
         // A later run has been started in spite of the limit, and would only be started again.
         let excess = open_runs.into_iter().skip(kept_count);
-        let excess = excess.filter(|(_, run)| run.started_at <= full_at);
+        let excess = excess.filter(|(_, run)| run.started_at <= full_at && !run.ends_soon());
         for run in Vec::from_iter(excess.map(|(id, _)| *id)) {
             upstream.abandon(run);
+            self.actions.push_back(Action::StopRun { run });
+        }
+    }
+
+    /// Stops the runs that have stalled at a piece which a neighbour now has. They renew no lease,
+    /// and so do not hear that the home has given it to another member.
+    fn drop_overtaken_runs(&mut self, now: Instant) {
+        let overtaken = self.upstream_runs.runs.iter().filter(|(_, run)| {
+            run.has_stalled(now)
+                && !run.reads_whole_blob()
+                && run.next_piece < run.pieces.end()
+                && self.is_offered(PieceIndex(run.next_piece))
+        });
+        for run in Vec::from_iter(overtaken.map(|(id, _)| *id)) {
+            self.upstream_runs.abandon(run);
             self.actions.push_back(Action::StopRun { run });
         }
     }

@@ -15,7 +15,7 @@ use crate::peer;
 
 /// The timeout after which the stream of an unanswered call is closed. It only frees the stream,
 /// because the `Node` has given up on the call before then.
-const CALL_TIMEOUT: Duration = Duration::from_secs(10);
+const CALL_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A call for which this node is itself the home, with the channel for its reply.
 pub(super) type CallToOwnHome = (Call, oneshot::Sender<Reply>);

@@ -12,7 +12,7 @@ use darter_common::clock::WallTime;
 use darter_common::lock::lock;
 use darter_common::rate::{BandwidthLimits, DownloadBandwidthLimit};
 use darter_common::readable::ByteSize;
-use darter_swarm::times;
+use darter_swarm::node::WAITING_PULSE;
 use darter_tracker::{NodeId, TaskId};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
@@ -152,9 +152,9 @@ impl DownloadStats {
     ) {
         let mut counts = lock(&self.counts);
         let since = counts.sampled_at.replace(now).unwrap_or(pull_started_at);
-        // Samples come twice per `times::PULSE`, but only while the pull needs a piece. A gap of
-        // more than one `PULSE` was therefore not all spent waiting, and counts as one `PULSE`.
-        let elapsed = now.saturating_duration_since(since).min(times::PULSE);
+        // Samples come at each pulse, but only while the pull needs a piece. A longer gap was not
+        // all spent waiting.
+        let elapsed = now.saturating_duration_since(since).min(WAITING_PULSE);
         counts.waits.add(wait, elapsed.as_millis() as u64);
     }
 

@@ -23,9 +23,9 @@ use crate::peer::{self, BatchRequest, PeerError};
 use crate::traces::FinishedSpan;
 
 /// How long the job waits for a peer to answer the request for a session. The node's loop stops
-/// waiting for that answer after five seconds, so this timeout only ends the job and closes its
+/// waiting for that answer earlier, so this timeout only ends the job and closes its
 /// stream.
-const SESSION_TIMEOUT: Duration = Duration::from_secs(10);
+const SESSION_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Fetches a batch from a peer on the turn `ticket`, and stores it in the cache.
 pub(super) async fn fetch_pieces(

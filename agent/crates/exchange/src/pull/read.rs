@@ -76,8 +76,7 @@ fn unverified_start(blob: &RequestedBlob) -> Option<Delivered> {
     let read = RangeRead::new(request, request.range.clone());
     let resumption = read.resumption(blob.built_in_limits())?;
     let earlier = pulls.reads.unverified_start(request.task)?;
-    let is_resumed = resumption != Resumption::ShortFinal && read.range.start <= earlier.length;
-    (read.has_digest && is_resumed).then_some(earlier)
+    (read.has_digest && resumption != Resumption::ShortFinal).then_some(earlier)
 }
 
 async fn open_after_unverified_start(

@@ -173,6 +173,9 @@ impl Reads {
     pub(super) fn record_unverified_start(&self, task: TaskId, delivered: Delivered) {
         if let Some(reads) = self.recent.lock().peek_mut(&task)
             && reads.was_stream_only
+            && reads
+                .unverified_start
+                .is_none_or(|earlier| earlier.length < delivered.length)
         {
             reads.unverified_start = Some(delivered);
         }

@@ -9,15 +9,13 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 /// A request to another member. It must fit into a frame, and so must each answer.
-///
-/// Without timeouts, a question still fails when the transport finds its connection dead.
 pub trait Question: Serialize + DeserializeOwned + Send + Sync + 'static {
     /// Identifies the question on the wire. A change to its type or its answer's needs a new name.
     const NAME: &str;
     /// The limit on opening the stream.
     const OPEN_TIMEOUT: Duration = times::GONE;
     /// The limit on the wait for each frame. An answerer at work sends one every second.
-    const SILENCE_TIMEOUT: Duration = Duration::MAX;
+    const SILENCE_TIMEOUT: Duration = times::TIMEOUT;
     /// The limit on the whole exchange. It does not apply to a series.
     const TIMEOUT: Duration = Duration::MAX;
     /// What the answerer does if the asker stops listening.

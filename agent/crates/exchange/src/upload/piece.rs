@@ -85,10 +85,9 @@ impl PeerStreamServer {
         stream: &mut PeerStream,
     ) -> Result<Option<Duration>, NetError> {
         let pieces = loop {
-            match timeout(times::SIGN_OF_LIFE, &mut may_start).await {
+            match timeout(times::BACKOFF, &mut may_start).await {
                 Ok(Ok(pieces)) => break pieces,
                 Ok(Err(_)) => return Ok(None),
-                // This keepalive stops the peer from counting this node as silent.
                 Err(_) => stream.send(&PieceReply::Queued).await?,
             }
         };

@@ -17,6 +17,7 @@ use tokio_util::task::TaskTracker;
 
 use super::requests::{PeerRequest, PeerRequests};
 use crate::command;
+use crate::gossip::search::catalogue;
 use crate::member_names::{GetMemberName, MemberNames};
 use crate::pull::{Pulls, register_damage_answerers};
 use crate::questions::Answerers;
@@ -84,11 +85,10 @@ impl PeerStreamServer {
                 };
                 let Some(incoming) = incoming else { break };
                 let stream_server = self.clone();
-                let transport = transport.clone();
                 streams.spawn(async move {
                     let peer = incoming.peer;
                     let remote = incoming.remote;
-                    if let Err(error) = stream_server.serve(incoming, &transport).await {
+                    if let Err(error) = stream_server.serve(incoming).await {
                         tracing::debug!(%peer, %remote, %error, "a peer's stream failed");
                     }
                     drop(permit);
@@ -104,11 +104,7 @@ impl PeerStreamServer {
     }
 
     /// Reads the first frame of a stream, and dispatches on it.
-    async fn serve(
-        self: Arc<Self>,
-        incoming: IncomingStream,
-        transport: &Transport,
-    ) -> Result<(), NetError> {
+    async fn serve(self: Arc<Self>, incoming: IncomingStream) -> Result<(), NetError> {
         let IncomingStream {
             peer, mut stream, ..
         } = incoming;
@@ -126,19 +122,21 @@ impl PeerStreamServer {
                     .send_last(&self.node_queue.call(peer, call).await)
                     .await
             }
+            OpeningFrame::Probe => stream.send_last(&()).await,
             OpeningFrame::Session(offer) => self.serve_session(peer, offer, stream).await,
             // `members` are further members to which this node passes the search on.
             OpeningFrame::Search { task, members } => {
                 let search = &self.pulls.context.tracker.search;
                 search.serve(task, members, stream).await
             }
+            OpeningFrame::Catalogue => catalogue::serve(&self.pulls.context.store, stream).await,
             OpeningFrame::Question(question) => self.answerers.answer(peer, question, stream).await,
             // `stored_piece_count` is the number of the task's pieces that the peer has.
             OpeningFrame::RequestTurn {
                 task,
                 stored_piece_count,
             } => {
-                self.serve_turns(peer, task, stored_piece_count, stream, transport)
+                self.serve_turns(peer, task, stored_piece_count, stream)
                     .await
             }
             OpeningFrame::Batch {

@@ -7,8 +7,8 @@ use darter_swarm::times;
 use darter_swarm::upload::TurnTicket;
 use darter_swarm::wire::{TurnFrame, TurnReply};
 use darter_tracker::{NodeId, PieceIndex, TaskId};
-use darter_transport::{FrameReceiver, FrameSender, NetError, PeerStream, Transport};
-use tokio::time::{Instant, sleep, timeout};
+use darter_transport::{FrameReceiver, FrameSender, NetError, PeerStream};
+use tokio::time::timeout;
 
 use super::PeerStreamServer;
 use super::requests::{PeerRequest, QueuedTurn};
@@ -23,7 +23,6 @@ const RECENT_TURNS: usize = 5;
 /// blocks for two seconds (`times::GONE`), as when the peer has stopped reading.
 struct TurnServer<'a> {
     stream_server: &'a PeerStreamServer,
-    transport: &'a Transport,
     peer: NodeId,
     task: TaskId,
     sender: FrameSender,
@@ -42,12 +41,10 @@ impl PeerStreamServer {
         task: TaskId,
         peer_piece_count: u32,
         stream: PeerStream,
-        transport: &Transport,
     ) -> Result<(), NetError> {
         let (sender, receiver) = stream.split();
         let mut server = TurnServer {
             stream_server: self,
-            transport,
             peer,
             task,
             sender,
@@ -91,13 +88,13 @@ impl TurnServer<'_> {
                 self.recent_turns.pop_front();
             }
             self.recent_turns.push_back(ticket);
-            let Some(reply) = self.wait_for_turn(turn).await? else {
+            let Some(reply) = self.wait_for_turn(turn).await else {
                 return Ok(());
             };
             with_member_timeout(self.sender.send(&reply)).await?;
             peer_piece_count = loop {
-                // The stream ends if the peer sends no further frame within two seconds (`GONE`).
-                match timeout(times::GONE, self.receiver.receive()).await {
+                // The node's loop decides when a turn expires. This only frees the stream.
+                match timeout(times::FORGET_AFTER, self.receiver.receive()).await {
                     Ok(Ok(Some(TurnFrame::RequestNextTurn { stored_piece_count }))) => {
                         break stored_piece_count;
                     }
@@ -114,42 +111,17 @@ impl TurnServer<'_> {
         }
     }
 
-    /// Waits for the peer's turn, sending `TurnReply::Queued` as a keepalive. Returns the reply to
-    /// send, or `None` if the peer stops waiting.
-    async fn wait_for_turn(&mut self, turn: QueuedTurn) -> Result<Option<TurnReply>, NetError> {
+    /// Waits for the peer's turn. Returns the reply to send, or `None` if the peer stops waiting.
+    async fn wait_for_turn(&mut self, turn: QueuedTurn) -> Option<TurnReply> {
         let TurnTicket(ticket) = turn.ticket;
-        let mut turn_due = std::pin::pin!(wait_until_due(self.stream_server, turn));
-        // The number of QUIC packets sent to the peer, and when the peer was last sent a packet or
-        // a keepalive.
-        let mut last_traffic = None;
-        loop {
-            tokio::select! {
-                biased;
-                // A waiting peer sends nothing, so any input means that it has left.
-                _ = self.receiver.receive::<TurnFrame>() => return Ok(None),
-                due = &mut turn_due => {
-                    let Some(suggested_piece) = due else {
-                        // The node's loop has cancelled the turn.
-                        return Ok(Some(TurnReply::Busy));
-                    };
-                    return Ok(Some(TurnReply::Turn { ticket, suggested: suggested_piece }));
-                }
-                () = sleep(times::PULSE) => {}
-            }
-            // Any QUIC packet to the peer shows that this node is alive. A keepalive is sent only
-            // after `SIGN_OF_LIFE` without such a packet, so one keepalive covers all QUIC streams
-            // of that peer. Over TCP, each stream sends its own keepalives.
-            let packet_count = self.transport.quic_packets_sent(self.peer);
-            let now = Instant::now();
-            // On the first pass, the wait has already lasted one `PULSE`.
-            let (previous_packet_count, last_sent_at) =
-                last_traffic.get_or_insert((packet_count, now - times::PULSE));
-            if std::mem::replace(previous_packet_count, packet_count) < packet_count {
-                *last_sent_at = now;
-            } else if now >= *last_sent_at + times::SIGN_OF_LIFE {
-                with_member_timeout(self.sender.send(&TurnReply::Queued)).await?;
-                *last_sent_at = now;
-            }
+        tokio::select! {
+            biased;
+            // A waiting peer sends nothing, so any input means that it has left.
+            _ = self.receiver.receive::<TurnFrame>() => None,
+            due = wait_until_due(self.stream_server, turn) => Some(match due {
+                Some(suggested) => TurnReply::Turn { ticket, suggested },
+                None => TurnReply::Busy,
+            }),
         }
     }
 }

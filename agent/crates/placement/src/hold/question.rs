@@ -88,7 +88,6 @@ pub struct FollowSource {
 
 impl Question for FollowSource {
     const NAME: &str = "follow source";
-    const SILENCE_TIMEOUT: Duration = times::TIMEOUT;
     const IF_ABANDONED: IfAbandoned = IfAbandoned::Cancel;
     type Answer = ();
 }
@@ -140,7 +139,6 @@ pub struct OfferedFile {
 
 impl Question for ListFolder {
     const NAME: &str = "list folder";
-    const SILENCE_TIMEOUT: Duration = times::TIMEOUT;
     const IF_ABANDONED: IfAbandoned = IfAbandoned::Cancel;
     type Answer = OfferedFile;
 }
@@ -151,7 +149,6 @@ pub struct ReadSmallFiles(pub OfferQuery);
 
 impl Question for ReadSmallFiles {
     const NAME: &str = "read small files";
-    const SILENCE_TIMEOUT: Duration = times::TIMEOUT;
     const IF_ABANDONED: IfAbandoned = IfAbandoned::Cancel;
     type Answer = Vec<u8>;
 }

@@ -315,6 +315,18 @@ fn shown_down_since(status: &UpstreamStatus) -> Option<WallTime> {
         .then(|| WallTime::from_instant(since.into()))
 }
 
+/// The second probe comes with the first question to the members, whose replies must arrive before
+/// a silence counts as an outage.
+const SECOND_PROBE_DELAY_MAX: Duration = Duration::from_secs(3);
+
+/// Returns the least time between two probes while one hangs. In a rollout, all nodes find a
+/// congested upstream suspect at once, and their probes must not keep it so.
+fn probe_spacing(peer_count: usize) -> Duration {
+    const PEERS_PER_SECOND: usize = 20;
+    const SECONDS_MAX: usize = 15;
+    Duration::from_secs((peer_count / PEERS_PER_SECOND).min(SECONDS_MAX) as u64)
+}
+
 /// Probes one upstream while it is suspect, and tells the operator of its outages.
 struct ProbeTask {
     target: ProbeTarget,
@@ -330,10 +342,10 @@ impl ProbeTask {
         let target = self.target.clone();
         let member_request = target.to_member_request();
         let mut changes = self.status.subscribe();
-        // A probe does not wait for the one before it. That way, a probe that hangs does not delay
-        // noticing that the upstream is back.
+        // Probes overlap, so that one that hangs does not hide that the upstream is back.
         let mut probes = FuturesUnordered::new();
         let mut peer_results = FuturesUnordered::new();
+        let mut last_probe_at = clock::now();
         let mut last_peer_probe_at = None;
         let mut last_applied_result_asked_at = clock::now();
         loop {
@@ -378,11 +390,23 @@ impl ProbeTask {
                 () = clock::wait_until(status.health.next_probe_at()) => {
                     let sent_at = clock::now();
                     self.status.send_modify(|status| status.health.on_probe_sent(sent_at));
+                    let spacing = probe_spacing(peer_probes.as_ref().map_or(0, |it| it.peer_count()));
+                    let is_hanging = !probes.is_empty();
+                    let pause = match probes.len() {
+                        1 => spacing.min(SECOND_PROBE_DELAY_MAX),
+                        _ => spacing,
+                    };
+                    if is_hanging && sent_at < last_probe_at + pause {
+                        continue;
+                    }
+                    last_probe_at = sent_at;
                     let probe = prober.probe(&target);
                     probes.push(async move { (probe.await, sent_at) });
-                    let interval = self.peer_probe_interval(&status);
+                    // A large cluster first sees whether the upstream is merely slow.
+                    let may_ask = spacing.is_zero() || is_hanging || status.error.is_some();
+                    let interval = self.peer_probe_interval(&status).filter(|_| may_ask);
                     let is_peer_probe_due = interval.is_some_and(|interval| {
-                        last_peer_probe_at.is_none_or(|last| sent_at >= last + interval)
+                        last_peer_probe_at.is_none_or(|last| sent_at >= last + interval + spacing)
                     });
                     if is_peer_probe_due && let Some(peer_probes) = &peer_probes {
                         last_peer_probe_at = Some(sent_at);

@@ -23,7 +23,7 @@ const BACKLOG: u32 = 128;
 const ACCEPTED_BUFFER_BYTES: usize = 128 * 1024;
 
 /// The number of TCP keep-alive probes that an idle connection sends to an unresponsive host. They
-/// are spread over `Timing::silence_timeout`, after which the connection counts as dead.
+/// are spread over `Timing::connection_timeout`, after which the connection counts as dead.
 const KEEP_ALIVE_PROBES: u32 = 3;
 
 /// The delay after a failed accept, as when the process has no free file descriptor.
@@ -81,17 +81,18 @@ pub(super) async fn connect(
 }
 
 /// Disables Nagle's algorithm, and has the kernel give up on a dead or unreachable host after
-/// `timing.silence_timeout`, as the QUIC transport does. A frozen agent's kernel still answers TCP
+/// `timing.connection_timeout`, as the QUIC transport does. A frozen agent's kernel still answers TCP
 /// keep-alive probes, so the module `conn` sends keep-alives of its own.
 pub(super) fn configure_socket(stream: &TcpStream, timing: &Timing) -> io::Result<()> {
     stream.set_nodelay(true)?;
-    let timeout_ms = u32::try_from(timing.silence_timeout.as_millis()).unwrap_or(u32::MAX);
+    let timeout_ms = u32::try_from(timing.connection_timeout.as_millis()).unwrap_or(u32::MAX);
     // This timeout, and not the count of probes, also decides when the kernel ends a connection
     // whose keep-alive probes go unanswered. The interval below fits the probes into it.
     rustix::net::sockopt::set_tcp_user_timeout(stream, timeout_ms)?;
     rustix::net::sockopt::set_tcp_keepcnt(stream, KEEP_ALIVE_PROBES)?;
     // The kernel takes this interval in whole seconds, so it must be at least one.
-    let interval = (timing.silence_timeout / (KEEP_ALIVE_PROBES + 1)).max(Duration::from_secs(1));
+    let interval =
+        (timing.connection_timeout / (KEEP_ALIVE_PROBES + 1)).max(Duration::from_secs(1));
     rustix::net::sockopt::set_tcp_keepidle(stream, interval)?;
     rustix::net::sockopt::set_tcp_keepintvl(stream, interval)?;
     SockRef::from(stream).set_keepalive(true)

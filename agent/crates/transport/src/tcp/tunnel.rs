@@ -209,7 +209,7 @@ async fn read_datagrams(
             reader.read_exact(&mut datagram).await?;
             Ok(datagram)
         };
-        let datagram = timeout(TIMING.silence_timeout, next).await??;
+        let datagram = timeout(TIMING.connection_timeout, next).await??;
         if received_sender.send((remote, datagram)).await.is_err() {
             return Ok(());
         }

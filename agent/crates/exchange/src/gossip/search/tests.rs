@@ -1,16 +1,18 @@
 //! Searches over real sockets on loopback.
 
-#![allow(clippy::unwrap_used)]
+#![allow(clippy::unwrap_used, clippy::panic)]
 
 use std::net::SocketAddr;
 use std::path::Path;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
 use darter_metrics::PieceOrigin;
 use darter_store::{DiskSpace, HashedBytes, Store, StoreSettings};
 use darter_swarm::identity::{ClusterKeys, NodeKey};
-use darter_tracker::{Bitmap, Geometry, PieceIndex, PieceSize, Role};
+use darter_swarm::wire::OpeningFrame;
+use darter_tracker::{Geometry, PieceIndex, PieceSize, Role};
 use darter_transport::{Transport, TransportMode};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -18,24 +20,17 @@ use tokio::task::JoinSet;
 use super::*;
 use crate::gossip::{Gossip, GossipSettings};
 
-/// How a member answers.
-#[derive(Clone, Copy, PartialEq)]
-enum Manner {
-    Current,
-    /// It does not know the question.
-    Earlier,
-    Mute,
-}
+const MEMBERS: u8 = DIRECT_MEMBERS_MAX as u8 + 8;
 
-fn task() -> TaskId {
-    TaskId::file([7; 32])
+fn task(number: u8) -> TaskId {
+    TaskId::file([number; 32])
 }
 
 fn geometry() -> Geometry {
     Geometry::new(1, PieceSize::new(1 << 18).unwrap()).unwrap()
 }
 
-async fn store(dir: &Path, key: &NodeKey, holds: bool) -> Arc<Store> {
+fn store(dir: &Path, key: &NodeKey) -> Arc<Store> {
     let settings = StoreSettings {
         dir: dir.join(key.id().to_string()),
         runtime_blob_dir: None,
@@ -49,51 +44,80 @@ async fn store(dir: &Path, key: &NodeKey, holds: bool) -> Arc<Store> {
         buffered_blob_bytes_min: 1 << 20,
         write_delay: Duration::ZERO,
     };
-    let store = Store::open(settings, Arc::default()).unwrap();
-    if holds {
+    Store::open(settings, Arc::default()).unwrap()
+}
+
+struct TestMember {
+    key: Arc<NodeKey>,
+    search: Arc<HolderSearch>,
+}
+
+impl TestMember {
+    async fn add(&self, task: TaskId) {
         let piece = PieceIndex(0);
         let bytes = HashedBytes::hash_inline(Bytes::from("x"));
-        let proof = key.sign_piece(&task(), &geometry(), piece, bytes.digest());
-        let blob = store.create(&task(), geometry()).unwrap();
+        let proof = self
+            .key
+            .sign_piece(&task, &geometry(), piece, bytes.digest());
+        let blob = self
+            .search
+            .node_view
+            .store
+            .create(&task, geometry())
+            .unwrap();
         blob.write(piece, &proof, bytes, PieceOrigin::Registry)
             .await
             .unwrap();
     }
-    store
+
+    async fn holders_of(&self, task: TaskId) -> BTreeSet<NodeId> {
+        let findings: Vec<_> = self.search.find(task, self.key.id()).collect().await;
+        assert!(findings.contains(&SearchProgress::ResponsiveMembersAnswered));
+        assert_eq!(findings.last(), Some(&SearchProgress::Over));
+        let holders = findings.into_iter().filter_map(|finding| match finding {
+            SearchProgress::Holder(holder) => Some(holder.member),
+            _ => None,
+        });
+        holders.collect()
+    }
 }
 
-async fn answer(search: Arc<HolderSearch>, mut stream: PeerStream, manner: Manner) {
-    let _ = match (stream.receive().await, manner) {
-        (_, Manner::Mute) => std::future::pending().await,
-        (Ok(Some(OpeningFrame::Search { task, members })), Manner::Current) => {
+/// One group, in the order of its IDs.
+struct Cluster {
+    members: Vec<TestMember>,
+    /// The searches that all members have been sent.
+    search_count: Arc<AtomicUsize>,
+    _jobs: JoinSet<()>,
+    _dir: tempfile::TempDir,
+}
+
+async fn answer(search: Arc<HolderSearch>, mut stream: PeerStream, count: Arc<AtomicUsize>) {
+    let _ = match stream.receive().await {
+        Ok(Some(OpeningFrame::Search { task, members })) => {
+            count.fetch_add(1, Ordering::Relaxed);
             search.serve(task, members, stream).await
+        }
+        Ok(Some(OpeningFrame::Catalogue)) => {
+            catalogue::serve(&search.node_view.store, stream).await
         }
         _ => Ok(()),
     };
 }
 
-/// Every third member holds the task. With so many members, each relay asks one other.
-#[tokio::test(start_paused = true)]
-async fn every_holder_is_found_past_earlier_and_mute_members() {
-    const MEMBERS: u8 = FAN_OUT as u8 + 5;
+/// The members at the positions in `mute` accept streams and never answer.
+async fn cluster(mute: &[usize]) -> Cluster {
     tokio::spawn(darter_testing::bound_jumps());
     let dir = tempfile::tempdir().unwrap();
     let mut jobs = JoinSet::new();
     let keys = Arc::new(ClusterKeys::new("lab", &[[1; 32]]).unwrap());
     let any: SocketAddr = "127.0.0.1:0".parse().unwrap();
-    let mut searches = Vec::new();
+    let node_key = |number| Arc::new(NodeKey::new(&keys, &[number; 32], 1).unwrap());
+    let mut node_keys = Vec::from_iter((0..MEMBERS).map(node_key));
+    node_keys.sort_by_key(|key| key.id());
+    let search_count = Arc::new(AtomicUsize::new(0));
+    let mut members = Vec::new();
     let mut seeds = BTreeSet::new();
-    let mut holders = BTreeSet::new();
-    let mut mute = BTreeSet::new();
-    for number in 0..MEMBERS {
-        let key = Arc::new(NodeKey::new(&keys, &[number; 32], 1).unwrap());
-        let manner = match (number % 2, number % 9) {
-            (_, 4) => Manner::Mute,
-            (1, _) => Manner::Earlier,
-            _ => Manner::Current,
-        };
-        holders.extend((number % 3 == 0 && manner == Manner::Current).then(|| key.id()));
-        mute.extend((manner == Manner::Mute).then(|| key.id()));
+    for (position, key) in node_keys.into_iter().enumerate() {
         let transport =
             Transport::bind(any, TransportMode::Quic, keys.clone(), &key, Arc::default());
         let transport = transport.unwrap();
@@ -110,52 +134,100 @@ async fn every_holder_is_found_past_earlier_and_mute_members() {
         let gossip = Gossip::start(&settings, keys.clone(), key.clone(), known, Arc::default());
         let gossip = Arc::new(gossip.unwrap());
         seeds.insert(gossip.local_addr());
-        let store = store(dir.path(), &key, number % 3 == 0).await;
-        let view = AgentView {
+        let search = HolderSearch::new(Arc::new(AgentView {
             me: key.id(),
-            store,
+            store: store(dir.path(), &key),
             gossip_and_transport: Some((gossip, transport.clone())),
-        };
-        let search = HolderSearch::new(Arc::new(view));
-        searches.push(search.clone());
+        }));
+        members.push(TestMember {
+            key,
+            search: search.clone(),
+        });
+        let is_mute = mute.contains(&position);
+        let count = search_count.clone();
         jobs.spawn(async move {
             let mut streams = JoinSet::new();
+            let mut unanswered = Vec::new();
             while let Some(incoming) = transport.accept().await {
-                streams.spawn(answer(search.clone(), incoming.stream, manner));
+                if is_mute {
+                    unanswered.push(incoming.stream);
+                } else {
+                    streams.spawn(answer(search.clone(), incoming.stream, count.clone()));
+                }
             }
         });
     }
-    for search in &searches {
-        let mut roster = search.node_view.gossip().unwrap().roster();
+    for member in &members {
+        let mut roster = member.search.node_view.gossip().unwrap().roster();
         let all = roster.wait_for(|roster| roster.other_members.len() + 1 == usize::from(MEMBERS));
         timeout(times::FORGET_AFTER, all).await.unwrap().unwrap();
     }
-    let home = &searches[0];
-    let findings: Vec<_> = home.find(task(), home.node_view.me).collect().await;
-    let found = findings.iter().filter_map(|finding| match finding {
-        SearchProgress::Holder(holder) if holder.have == Bitmap::full(1) => Some(holder.member),
-        _ => None,
-    });
-    assert_eq!(found.collect::<BTreeSet<_>>(), holders);
-    assert_eq!(findings.last(), Some(&SearchProgress::Over));
-    assert_eq!(
-        *lock(&home.silent),
-        mute,
-        "the next search does not wait for them"
-    );
+    Cluster {
+        members,
+        search_count,
+        _jobs: jobs,
+        _dir: dir,
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn every_holder_is_found_past_mute_relays_and_members() {
+    let cluster = cluster(&[0, 1, 20]).await;
+    let mut holders = BTreeSet::new();
+    for member in cluster.members[2..].iter().step_by(5) {
+        member.add(task(7)).await;
+        holders.insert(member.key.id());
+    }
+    let home = cluster.members.last().unwrap();
+    for _ in 0..2 {
+        assert_eq!(home.holders_of(task(7)).await, holders);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_search_asks_only_the_relay_and_the_holders() {
+    let cluster = cluster(&[]).await;
+    let [_, early, late, home, other_home, ..] = &cluster.members[..] else {
+        unreachable!()
+    };
+    let search = async |home: &TestMember, task| {
+        let holders = home.holders_of(task).await;
+        (
+            Vec::from_iter(holders),
+            cluster.search_count.swap(0, Ordering::Relaxed),
+        )
+    };
+    let settles_at = async |home: &TestMember, task, expected: (Vec<NodeId>, usize)| {
+        // A catalogue travels beside the searches, so the first may overtake it.
+        for _ in 0..10 {
+            if search(home, task).await == expected {
+                return;
+            }
+        }
+        panic!("no search has ended with {expected:?}");
+    };
+    early.add(task(1)).await;
+    settles_at(home, task(0), (vec![], 1)).await;
+    settles_at(other_home, task(0), (vec![], 1)).await;
+    assert_eq!(search(home, task(1)).await, (vec![early.key.id()], 2));
+    late.add(task(2)).await;
+    settles_at(other_home, task(2), (vec![late.key.id()], 2)).await;
 }
 
 #[test]
-fn a_thousand_members_are_two_steps_away() {
-    let id =
-        |number: u16| NodeId::from_bytes(std::array::from_fn(|at| number.to_le_bytes()[at % 2]));
-    let members: Vec<NodeId> = (0..1000).map(id).collect();
-    let mut relays = BTreeSet::new();
-    for me in &members {
-        let groups = groups(*me, &members);
-        assert!(groups.len() <= FAN_OUT && groups.iter().all(|it| it.1.len() <= FAN_OUT + 1));
-        assert!(groups.iter().flat_map(|it| &it.1).eq(&members));
-        relays.extend(groups.iter().map(|it| it.0));
-    }
-    assert_eq!(relays.len(), members.len(), "all share the work");
+fn a_thousand_members_have_sixteen_relays_that_outlast_a_change() {
+    let id = |number: u16| {
+        let prefix = (number * 65).to_be_bytes();
+        NodeId::from_bytes(std::array::from_fn(|at| prefix[at % 2]))
+    };
+    let relays = |members: &[NodeId]| {
+        let groups = ask::groups(members, members.len());
+        assert!(groups.iter().flatten().eq(members));
+        Vec::from_iter(groups.into_iter().map(|group| group[0]))
+    };
+    let mut members: Vec<NodeId> = (0..1000).map(id).collect();
+    let before = relays(&members);
+    assert_eq!(before.len(), 16);
+    members.remove(1);
+    assert_eq!(relays(&members), before);
 }

@@ -145,7 +145,7 @@ impl UpstreamClaim {
     /// download from the upstream, but no client waits.
     async fn renew_forever(&self) -> Infallible {
         loop {
-            sleep(times::SIGN_OF_LIFE).await;
+            sleep(times::PULSE * 3).await;
             self.request_lease().await;
             self.file.register_segments().await;
         }

@@ -133,11 +133,10 @@ impl PendingPeerRequests {
         self.idle_streams.insert(peer, (turn_stream, now));
     }
 
-    /// Closes turn streams that have been idle for a second (`times::BACKOFF`). The peer would
-    /// close them only after two seconds (`times::GONE`).
+    /// Closes idle turn streams, well before the peer would.
     pub(super) fn drop_idle_streams(&mut self) {
         self.idle_streams
-            .retain(|_, (_, since)| clock::since(*since) < times::BACKOFF);
+            .retain(|_, (_, since)| clock::since(*since) < times::STALE);
     }
 
     /// Cancels the requests for turns and pieces, and gives unused turns back by closing their

@@ -70,9 +70,6 @@ impl PullIo {
                     UpstreamFallbackReason::HomeSilent => {
                         (FallbackReason::HomeSilent, UpstreamReason::HomeSilent)
                     }
-                    UpstreamFallbackReason::PeersSlow => {
-                        (FallbackReason::PeersSlow, UpstreamReason::PeersSlow)
-                    }
                     UpstreamFallbackReason::Isolated => {
                         (FallbackReason::Isolated, UpstreamReason::Isolated)
                     }
@@ -379,6 +376,9 @@ impl PullIo {
             Reply::PullPiece(PullPieceResponse::Lease(lease))
                 if pull.downloader.is_offered(lease.pieces.first) =>
             {
+                self.context()
+                    .metrics
+                    .record_fallback(FallbackReason::PeersSlow);
                 self.download_stats()
                     .record_upstream_reason(UpstreamReason::PeersSlow);
             }

@@ -1,0 +1,102 @@
+//! Finds the fetchers that are far slower than another.
+//!
+//! No rate is slow by itself, because the upstream may be the bottleneck. So only runs that were
+//! read at the same time are compared.
+
+use std::time::Instant;
+
+use darter_tracker::{NodeId, PieceRange};
+
+use super::{ActiveLease, Leases, READ_AHEAD_PIECES};
+use crate::times;
+
+/// Connections that share a bottleneck differ by less than this factor.
+const OVERTAKING_FACTOR: f64 = 8.0;
+
+/// A single piece may have come out of a buffer.
+const RIVAL_PIECES_MIN: u32 = 2;
+
+impl Leases {
+    /// Shows the rate of the runs of `node` to the leases of the other members.
+    pub(super) fn record_as_rival(&mut self, node: NodeId, now: Instant) {
+        let measured = self.active.values().filter(|lease| {
+            lease.fetcher == node
+                && !lease.run_predates_lease
+                && lease.delivered_piece_count >= RIVAL_PIECES_MIN
+                && lease.granted_at < now
+        });
+        let rates = measured.map(|lease| {
+            f64::from(lease.delivered_piece_count) / (now - lease.granted_at).as_secs_f64()
+        });
+        let Some(rate) = rates.reduce(f64::max) else {
+            return;
+        };
+        let best = self.best_rates.entry(node).or_default();
+        *best = best.max(rate);
+        for lease in self.active.values_mut() {
+            if lease.fetcher != node && rate > lease.rival.map_or(0.0, |(_, best)| best) {
+                lease.rival = Some((node, rate));
+            }
+        }
+    }
+
+    /// Ends the leases whose fetcher is far slower, with all its runs, than one run of another
+    /// member. Returns each such fetcher with that member, unless it has been fast before. Only one
+    /// response is slow then, or the upstream has just stalled for all.
+    pub(in crate::home) fn end_overtaken(&mut self, now: Instant) -> Vec<(NodeId, NodeId)> {
+        let overtaken = self.active.iter().filter_map(|(id, lease)| {
+            let (rival, rival_rate) = lease.rival?;
+            let run_count = self.run_count_of(lease.fetcher) as f64;
+            let is_slow = |rate: f64| rate * run_count * OVERTAKING_FACTOR < rival_rate;
+            let best_rate = self.best_rates.get(&lease.fetcher).copied();
+            let culprit = best_rate
+                .is_none_or(is_slow)
+                .then_some((lease.fetcher, rival));
+            is_slow(self.rate_max(lease, now)?).then_some((*id, culprit))
+        });
+        let mut culprits = Vec::new();
+        for (id, culprit) in Vec::from_iter(overtaken) {
+            self.active.remove(&id);
+            culprits.extend(culprit);
+        }
+        culprits
+    }
+
+    /// An upper bound on the pieces per second of a run, once it has run long enough to tell. The
+    /// wait for the response does not count, because that may be the upstream's fault.
+    fn rate_max(&self, lease: &ActiveLease, now: Instant) -> Option<f64> {
+        let since = lease
+            .first_piece_at
+            .unwrap_or(lease.granted_at + times::GONE);
+        let elapsed = now.saturating_duration_since(since);
+        let is_measurable =
+            elapsed >= times::SILENCE + self.slack && lease.awaited_registry.is_none();
+        let piece_count_max = lease.delivered_piece_count.max(1);
+        is_measurable.then(|| f64::from(piece_count_max) / elapsed.as_secs_f64())
+    }
+
+    /// Returns the last pieces of a run that will take a while yet, if no member but its fetcher
+    /// has had a lease.
+    pub(in crate::home) fn end_of_unrivalled_run(
+        &self,
+        caller: NodeId,
+        now: Instant,
+    ) -> Option<PieceRange> {
+        if self.only_fetcher? == caller || self.was_pause_requested {
+            return None;
+        }
+        let lasting = self.active.values().filter(|lease| {
+            let left = lease.outstanding.count();
+            let takes_long = |rate| f64::from(left) / rate >= times::BACKOFF.as_secs_f64();
+            !lease.reads_whole_blob
+                && left >= READ_AHEAD_PIECES + RIVAL_PIECES_MIN
+                && self.rate_max(lease, now).is_some_and(takes_long)
+        });
+        let longest = lasting.max_by_key(|lease| lease.outstanding.count())?;
+        let back_half = longest
+            .outstanding
+            .iter()
+            .skip(longest.outstanding.count() as usize / 2);
+        PieceRange::gather(back_half).pop()
+    }
+}
