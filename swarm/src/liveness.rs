@@ -48,6 +48,7 @@ pub(crate) struct Liveness {
 #[derive(Debug)]
 struct WatchedMember {
     packet_count: u64,
+    heard_at: Instant,
     /// The last packet, probe or start of a wait.
     quiet_since: Instant,
     /// The probes since the member last sent a packet of its own accord.
@@ -114,7 +115,8 @@ impl Liveness {
             if !member.is_awaited {
                 continue;
             }
-            let mut timeout = member.timeout.at(now).max(self.common_timeout);
+            // Only an answer can show that a slow member has recovered.
+            let mut timeout = member.timeout.at(member.heard_at).max(self.common_timeout);
             if member.packet_count == 0 || homes.contains(id) {
                 timeout += herd_time;
             }
@@ -143,6 +145,7 @@ impl WatchedMember {
     fn new(now: Instant) -> Self {
         Self {
             packet_count: 0,
+            heard_at: now,
             quiet_since: now,
             probe_count: 0,
             probed_at: None,
@@ -160,6 +163,7 @@ impl WatchedMember {
             self.probed_at = self.probed_at.map(|at| at + lateness);
             return;
         }
+        self.heard_at = now;
         self.quiet_since = now;
         match self.probed_at.take() {
             Some(at) => {

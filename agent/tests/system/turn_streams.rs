@@ -101,7 +101,9 @@ async fn turns_follow_each_other_on_one_stream() {
     assert!(given.take(2, fourth).await);
 
     // The agent closes an idle stream. A stream that the requester closes releases its turn.
-    assert_eq!(hear::<TurnReply>(&mut line).await, None);
+    let idle_time_max = times::FORGET_AFTER + times::GONE;
+    let end = tokio::time::timeout(idle_time_max, line.receive::<TurnReply>()).await;
+    assert_eq!(end.unwrap().unwrap(), None);
     let mut other = given.line().await;
     let left = ticket(&mut other).await.unwrap();
     drop(other);

@@ -192,7 +192,7 @@ fn lingering_uploads_are_bounded() {
 
 #[test]
 fn an_unused_turn_expires_sooner_if_its_peer_is_silent() {
-    for (alive, lifetime) in [(true, times::GONE), (false, times::SILENCE + times::PULSE)] {
+    for (alive, lifetime) in [(true, times::GONE), (false, times::SILENCE)] {
         let mut bench = NodeBench::new(1);
         let ticket = bench.ask(1);
         assert!(stopped(&bench.wait(lifetime - times::PULSE, alive)).is_empty());

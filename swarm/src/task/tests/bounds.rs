@@ -215,13 +215,15 @@ fn a_free_slot_triggers_two_turn_requests() {
     }
     assert_eq!(ever.len(), 4, "busy peers are backed off");
     // These peers stay silent, and so do their replacements.
-    for _ in 0..2 {
+    while ever.len() < 8 && now < start + Duration::from_secs(4) {
         now += times::SILENCE;
         let silent = task.awaited_neighbours().collect();
         task.handle_pulse(&silent, Duration::ZERO, now);
+        task.handle_timeout(now);
         ever.extend(asked(&mut task));
     }
     assert_eq!(ever.len(), 8);
+    assert!(now < start + Duration::from_secs(3), "{:?}", now - start);
 }
 
 /// A peer that offers a reader's piece but withholds it does not block other work.
