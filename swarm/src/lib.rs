@@ -13,7 +13,8 @@
 //! - The *registry* of a task is its upstream, of whatever kind.
 //! - A *session* is the stream on which two neighbours tell each other which pieces they have. A
 //!   peer *offers* a piece by announcing on a session that it has it.
-//! - A *sign of life* is any packet from a member. A member is *silent* if it does not answer a probe.
+//! - A *sign of life* is any packet from a member. A member is *silent* if it does not answer a
+//!   probe.
 //! - A *pulse* is a node's periodic tick ([`times::PULSE`]).
 //! - A *pause* is a backoff that an upstream has asked for, usually with `Retry-After`. A home also
 //!   pauses an upstream that is slow to begin its responses.

@@ -20,7 +20,7 @@ use darter_tracker::NodeId;
 pub(crate) use self::own_stall::OwnStallDetector;
 pub(crate) use self::timeout::{AdaptiveTimeout, TIMEOUT_MIN};
 pub(crate) use self::unresponsive::UnresponsiveMembers;
-use crate::node::NodeView;
+use crate::node::view::NodeView;
 use crate::times;
 
 /// A member gets a probe once it has sent nothing for one timeout. That doubles with each probe, up

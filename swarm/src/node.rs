@@ -39,7 +39,7 @@ mod transient;
 mod unanswered_request;
 mod upload;
 mod upstreams;
-mod view;
+pub(crate) mod view;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::{Duration, Instant};

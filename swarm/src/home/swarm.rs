@@ -1,12 +1,12 @@
 //! The home's view of one task's members. `neighbours` makes introductions, `holders` names the
-//! members that have a piece, and `leasing` grants leases. `polling` spaces the calls of waiting members. `placement` records each member's zone,
-//! and `zones` counts the members and pieces in each zone. `imports` brings pieces into zones, and
-//! `exporters` chooses whom they come from. `blame` handles complaints, and `bridge` coordinates
-//! with other homes of the same task.
+//! members that have a piece, and `leasing` grants leases. `polling` spaces the calls of waiting
+//! members. `placement` records each member's zone, and `zones` counts the members and pieces in
+//! each zone. `imports` brings pieces into zones, and `exporters` chooses whom they come from.
+//! `blame` handles complaints, and `bridge` coordinates with other homes of the same task.
 //!
 //! A *complaint* is a member's report that a peer has failed to deliver to it. A *holder* of a
-//! piece is a member that has it. A *banned*
-//! member is one that the home names to nobody, because of the complaints against it.
+//! piece is a member that has it. A *banned* member is one that the home names to nobody, because
+//! of the complaints against it.
 
 mod blame;
 mod bridge;
@@ -42,9 +42,9 @@ use crate::wire::Holder;
 /// Limit on members per task. It exceeds any supported cluster size.
 pub const MEMBERS_MAX: usize = 16_384;
 
-/// The number of members that announce a task by gossip, besides one for each further zone. These *advertisers* retain the blob even
-/// if other members drop their copies. If all holders announced it, gossip would grow with the
-/// cluster.
+/// The number of members that announce a task by gossip, besides one for each further zone. These
+/// *advertisers* retain the blob even if other members drop their copies. If all holders announced
+/// it, gossip would grow with the cluster.
 pub const ADVERTISERS_MAX: usize = 3;
 
 /// The home's memory per piece, excluding the members' bitmaps. It covers the piece's holder count,

@@ -247,10 +247,10 @@ impl HomeLink {
         self.report_calls.unreported_pieces.push(piece);
     }
 
-    /// Fails over if `silent_member` is the home. That is cheap: the runs
-    /// continue under the next home, and this one becomes current again if it answers a later
-    /// Register. The last candidate is left only when its call fails, because a herd that is its own
-    /// home fetches a copy for each member.
+    /// Fails over if `silent_member` is the home. That is cheap: the runs continue under the next
+    /// home, and this one becomes current again if it answers a later Register. The last candidate
+    /// is left only when its call fails, because a herd that is its own home fetches a copy for
+    /// each member.
     pub(super) fn leave_if_home(&mut self, silent_member: NodeId, now: Instant) {
         let is_last_candidate = self.current_rank + 1 == HOME_CANDIDATE_COUNT;
         if self.home() == Some(silent_member) && !is_last_candidate {

@@ -260,6 +260,12 @@ impl Neighbour {
             .map(move |(first, request)| (*first, now.saturating_duration_since(request.due_since)))
     }
 
+    /// Whether the last batch or a pending one has taken longer than `time`.
+    pub(super) fn has_batch_slower_than(&self, time: Duration, now: Instant) -> bool {
+        let waits = self.batch_waits(now).map(|(_, waited)| waited);
+        waits.chain(self.batch_time).any(|took| took > time)
+    }
+
     /// Records that the wait for the pending batches is not the peer's fault so far.
     pub(super) fn restart_batch_waits(&mut self, now: Instant) {
         for request in self.requests.values_mut() {

@@ -230,6 +230,31 @@ fn a_trial_ends_once_the_peers_would_have_been_faster() {
 }
 
 #[test]
+fn fetched_pieces_wait_for_no_neighbour_that_sends_slowly() {
+    for is_slow in [false, true] {
+        let mut rig = DownloaderRig::new(&[HOME, 1]);
+        rig.registered(HOME);
+        let mut first_piece = Bitmap::new(64);
+        first_piece.insert(PieceIndex(0));
+        rig.task
+            .handle_session_opened(node(1), first_piece, rig.now);
+        let has_slot = true;
+        let requested = rig.task.handle_turn(node(1), None, has_slot, rig.now);
+        assert_eq!(requested, Some(PieceIndex(0)));
+        if !is_slow {
+            rig.task
+                .handle_stored_pieces(node(1), run_of(0, 1), rig.now);
+        }
+        rig.lease(HOME, 1, run_of(8, 4));
+        rig.task
+            .handle_upstream_pieces(RunId(1), run_of(8, 4), rig.now);
+        rig.pass(3 * times::PULSE);
+        let is_held_back = rig.task.upstream_runs.has_pieces_awaiting_upload();
+        assert_eq!(is_held_back, !is_slow);
+    }
+}
+
+#[test]
 fn a_node_without_neighbours_soon_fetches_awaited_pieces() {
     let mut rig = DownloaderRig::new(&[HOME, 1]);
     rig.task

@@ -15,6 +15,7 @@ use crate::retry::ErrorClass;
 use crate::run_length::MeasuredResponse;
 use crate::task::action::{Action, RunId};
 use crate::times;
+use crate::tuning::PIECES_SERVED_AHEAD_MAX;
 use crate::upload::UnsharedPieces;
 
 /// How long a node waits before it asks for another lease, after it has got a lease in which it
@@ -278,14 +279,20 @@ impl Downloader {
     /// `awaiting_upload` has the fetched pieces that no neighbour has downloaded from this node
     /// yet. While it has a piece that was fetched at least `Tuning::unshared_piece_wait_max` ago,
     /// the pull normally asks for no further lease. This function removes the pieces that no
-    /// neighbour lacks, and those that were fetched at least `times::GONE` ago.
+    /// neighbour lacks, and those that were fetched at least `times::GONE` ago. A neighbour that
+    /// also sends far slower than the upstream does not count, because the slow link is its own.
     fn prune_awaiting_upload(&mut self, now: Instant) {
-        let neighbours = &self.neighbours;
+        let slow_batch_time = self.upstream_runs.usual_pieces_per_timeout.map(|pace| {
+            (times::TIMEOUT * PIECES_SERVED_AHEAD_MAX / pace.max(1)).max(times::PULSE * 2)
+        });
+        let neighbours = self.neighbours.values().filter(|neighbour| {
+            slow_batch_time.is_none_or(|time| !neighbour.has_batch_slower_than(time, now))
+        });
         self.upstream_runs
             .awaiting_upload
             .retain(|piece, fetched_at| {
                 now.saturating_duration_since(*fetched_at) < times::GONE
-                    && neighbours.values().any(|neighbour| neighbour.lacks(*piece))
+                    && neighbours.clone().any(|neighbour| neighbour.lacks(*piece))
             });
     }
 }

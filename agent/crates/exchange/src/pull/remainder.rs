@@ -106,7 +106,8 @@ pub(super) async fn resumed_at_upstream(
     let bytes = compare_at_end(uncached::open(pulls, request, download).await?, second_read);
     let length = request.range.end - request.range.start;
     let withheld_bytes = pulls.built_in_limits().withheld_bytes;
-    let (pulls, task) = (pulls.clone(), request.task);
+    let pulls = pulls.clone();
+    let task = request.task;
     let record_success = stream::once(async move {
         pulls.reads.forget_unverified_start(task);
         Ok(Bytes::new())

@@ -390,7 +390,8 @@ impl ProbeTask {
                 () = clock::wait_until(status.health.next_probe_at()) => {
                     let sent_at = clock::now();
                     self.status.send_modify(|status| status.health.on_probe_sent(sent_at));
-                    let spacing = probe_spacing(peer_probes.as_ref().map_or(0, |it| it.peer_count()));
+                    let peer_count = peer_probes.as_deref().map_or(0, PeerProbes::peer_count);
+                    let spacing = probe_spacing(peer_count);
                     let is_hanging = !probes.is_empty();
                     let pause = match probes.len() {
                         1 => spacing.min(SECOND_PROBE_DELAY_MAX),

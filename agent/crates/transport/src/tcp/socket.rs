@@ -81,8 +81,8 @@ pub(super) async fn connect(
 }
 
 /// Disables Nagle's algorithm, and has the kernel give up on a dead or unreachable host after
-/// `timing.connection_timeout`, as the QUIC transport does. A frozen agent's kernel still answers TCP
-/// keep-alive probes, so the module `conn` sends keep-alives of its own.
+/// `timing.connection_timeout`, as the QUIC transport does. A frozen agent's kernel still answers
+/// TCP keep-alive probes, so the module `conn` sends keep-alives of its own.
 pub(super) fn configure_socket(stream: &TcpStream, timing: &Timing) -> io::Result<()> {
     stream.set_nodelay(true)?;
     let timeout_ms = u32::try_from(timing.connection_timeout.as_millis()).unwrap_or(u32::MAX);
