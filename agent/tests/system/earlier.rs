@@ -151,9 +151,12 @@ async fn a_local_client_may_use_any_name_over_tls() {
     let path = format!("{}?ns={}", stage.manifest_path(), stage.registry.address());
     for (way, status) in [
         (RequestPath::To(proxy, Some(Arc::new(client))), 200),
+        (stage.mirror(0), 403),
         (stage.mirror(1), 403),
     ] {
         let reply = wire::get(&way, &path, &[("host", "mirror.example.org")]).await;
         assert_eq!(reply.status, status, "{}", stage.logs());
     }
+    let plain = wire::get(&stage.mirror(0), &path, &[]).await;
+    assert_eq!(plain.status, 200, "loopback needs no TLS");
 }

@@ -166,7 +166,8 @@ pub(super) const KEYS: &[KeyDefinition] = &[
     nested(
         "proxy.tls",
         "null",
-        "Serve TLS on proxy.listen. Some clients only send credentials to a remote proxy over TLS.",
+        "Serve TLS on proxy.listen. Some clients only send credentials to a remote proxy over TLS. \
+         Clients on loopback, and those of endpoints.listen, may still use plain HTTP.",
         &["{cert: /etc/darter/proxy.crt, key: /etc/darter/proxy.key}"],
     ),
     scalar(

@@ -347,7 +347,12 @@ impl Proxy {
         // fails, a normal close would make it look complete, so the connection is *aborted*. With a
         // linger time of zero, the close sends a TCP reset, which tells the client of the failure.
         stream.on_abort(|socket| _ = socket.set_zero_linger());
-        let identity = if self.tls.is_none() && inbound.is_at_runtime_address {
+        // Pods and programs on this host use the endpoints without TLS, even with `proxy.tls`.
+        let may_choose = match self.tls {
+            Some(_) => inbound.is_loopback_client || inbound.endpoints_only,
+            None => inbound.is_at_runtime_address,
+        };
+        let identity = if may_choose {
             let chosen = self.identity_if_client_chooses_tls(stream.get_ref(), stop);
             let Ok(identity) = timeout(tls::HANDSHAKE_TIMEOUT, chosen).await else {
                 return;
@@ -413,7 +418,10 @@ impl Proxy {
         if !is_tls {
             return None;
         }
-        self.node_certificate.identity().await
+        match &self.tls {
+            Some(identity) => Some(identity.clone()),
+            None => self.node_certificate.identity().await,
+        }
     }
 
     /// Handles one request. Until the response's body has ended, the request's span stays open, and

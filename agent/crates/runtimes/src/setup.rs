@@ -315,12 +315,12 @@ impl RuntimeSetup<'_> {
         Some(DesiredFile::partly_owned(path, pem, PUBLIC_MODE))
     }
 
-    /// Returns the URL of the agent as a mirror, in the files that this command writes.
+    /// Returns the URL of the agent as a mirror.
     pub(super) fn mirror_url(&self) -> String {
         format!("https://{}", self.proxy_address())
     }
 
-    /// Returns the URL of the agent as a proxy, and in settings that the operator writes by hand.
+    /// Returns the URL of the agent as a proxy.
     pub(super) fn agent_url(&self) -> String {
         let scheme = if self.agent_cert_file().is_some() {
             "https"

@@ -50,12 +50,15 @@ const SYSTEMS: [ManagedSystem; 2] = [
 /// agent. That host lacks the test's image, but would serve real ones.
 pub(super) fn plan(setup: &RuntimeSetup<'_>) -> Option<RuntimePlan> {
     let fs_root = &setup.host_fs;
-    let endpoints = last_resort::endpoint_list(&setup.agent_url());
+    let endpoints = last_resort::endpoint_list(&setup.mirror_url());
     let is_running =
         |system: &&ManagedSystem| fs_root.rooted_path(Path::new(system.marker_path)).exists();
     let system = SYSTEMS.iter().find(is_running)?;
     let name = system.name;
-    let remedy = system.remedy.replace("LIST", &endpoints);
+    let remedy = format!(
+        "give the agents a certificate that containerd trusts (docs/platforms.md), and {}",
+        system.remedy.replace("LIST", &endpoints)
+    );
     let mut plan = RuntimePlan {
         // This text replaces the usual instructions for making the written files take effect.
         next_steps: Some(format!(
@@ -81,12 +84,14 @@ fn add_likely_failure_causes(
     plan: &mut RuntimePlan,
 ) -> anyhow::Result<()> {
     let fs_root = &setup.host_fs;
-    let url = setup.agent_url();
+    let url = setup.mirror_url();
+    // An operator may have named the agent without TLS.
+    let address = format!("://{}", setup.proxy_address());
     let name = system.name;
     let config = fs_root
         .read(Path::new(system.config_file))?
         .unwrap_or_default();
-    let mut does_any_file_name_agent = config.contains(&url);
+    let mut does_any_file_name_agent = config.contains(&address);
     for folder in fs_root.entries(Path::new(system.hosts_dir))? {
         if !fs_root.rooted_path(&folder).is_dir() {
             continue;
@@ -95,7 +100,7 @@ fn add_likely_failure_causes(
         let text = fs_root.read(&file)?.unwrap_or_default();
         // `registry_of_folder` returns `None` for a folder that names no registry, such as
         // `_default`, which applies to all registries that have no folder of their own.
-        if text.contains(&url) {
+        if text.contains(&address) {
             does_any_file_name_agent = true;
             if let Some(earlier_host) = host_before_agent(&text, &url) {
                 let registry = registry_of_folder(&folder);

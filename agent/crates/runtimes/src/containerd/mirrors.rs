@@ -16,6 +16,7 @@ use crate::last_resort;
 use crate::names::registry_name;
 use crate::problem::Problem;
 use crate::setup::{RuntimeSetup, UNNAMED_REGISTRIES_LABEL};
+use crate::upstream::is_agent;
 
 /// The key of the entry that applies to all registries without one of their own.
 const WILDCARD: &str = "*";
@@ -36,12 +37,11 @@ pub(super) fn hosts_lookup_if_table_suffices(
     let Some((file, mirrors)) = settings.mirrors() else {
         return Ok(None);
     };
-    let url = setup.agent_url();
+    let url = setup.mirror_url();
     let entry = |name: &str| mirrors.get(name).or(mirrors.get(WILDCARD));
     let first_endpoint = |name: &str| entry(name)?.get("endpoint")?.get(0)?.as_str();
-    let is_agent_first = |name: &str| {
-        first_endpoint(name).map(|endpoint| endpoint.trim_end_matches('/')) == Some(&url)
-    };
+    let is_agent_first =
+        |name: &str| first_endpoint(name).is_some_and(|endpoint| is_agent(endpoint, &url));
     let mut lacking_agent: Vec<_> = setup.registries.iter().map(registry_name).collect();
     lacking_agent.extend(
         setup
@@ -101,7 +101,10 @@ pub(super) fn hosts_lookup_if_table_suffices(
     }
     let problem = Problem::new(
         format!("{path} has registry.mirrors, which stops containerd from reading hosts.toml"),
-        format!("add these lines at the end of {path}:{lines}\nthen {RESTART_COMMAND}"),
+        format!(
+            "give the agent a certificate that containerd trusts (docs/guides/gke.md, step 3), and \
+             add these lines at the end of {path}:{lines}\nthen {RESTART_COMMAND}"
+        ),
     );
     let names = lacking_agent
         .join(", ")

@@ -450,7 +450,7 @@ async fn the_mirrors_of_gke_gain_an_entry() {
     );
     for (yaml, name) in [("", "\"*\""), ("registries: {a.example: {}}", "a.example")] {
         node.write(MAIN, &gke);
-        let told = node.expect(yaml, &["registry.mirrors", name]).await;
+        let told = node.expect(yaml, &["registry.mirrors", name, AGENT]).await;
         let lines = &told[told.find('\n').unwrap()..told.find("\nthen").unwrap()];
         node.write(MAIN, &format!("{gke}{lines}"));
         node.expect(yaml, &[]).await;
@@ -467,11 +467,13 @@ async fn generated_files_are_only_checked() {
     ] {
         let node = NodeFixture::new();
         node.write(marker, "");
-        node.expect("", &[name, PLAIN_AGENT]).await;
+        node.expect("", &[name, AGENT, "certificate"]).await;
         assert!(!node.root.rooted_path(Path::new("/etc/darter")).exists());
-        let text = format!("[host.'{PLAIN_AGENT}']");
-        node.write(&format!("{hosts}/_default/hosts.toml"), &text);
-        node.expect("", &[]).await;
+        for url in [AGENT, PLAIN_AGENT] {
+            let text = format!("[host.'{url}']");
+            node.write(&format!("{hosts}/_default/hosts.toml"), &text);
+            node.expect("", &[]).await;
+        }
     }
 }
 
