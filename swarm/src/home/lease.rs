@@ -71,8 +71,9 @@ struct ActiveLease {
     /// `granted_at`.
     last_piece_at: Instant,
     first_piece_at: Option<Instant>,
-    /// The other member with the fastest run during this one, and its pieces per second.
-    rival: Option<(NodeId, f64)>,
+    /// The other member with the fastest run that has ended during this one, and its pieces per
+    /// second.
+    ended_rival: Option<(NodeId, f64)>,
     /// Whether the run had started before this lease, under another home's lease or without one.
     run_predates_lease: bool,
     /// Whether the fetcher reads the whole blob in one response, because its registry serves no
@@ -267,7 +268,7 @@ impl Leases {
                 renewed_at: now,
                 last_piece_at: now,
                 first_piece_at: None,
-                rival: None,
+                ended_rival: None,
                 run_predates_lease: false,
                 reads_whole_blob: false,
                 awaited_registry: None,

@@ -16,28 +16,45 @@ const OVERTAKING_FACTOR: f64 = 8.0;
 /// A single piece may have come out of a buffer.
 const RIVAL_PIECES_MIN: u32 = 2;
 
+impl ActiveLease {
+    /// The pieces per second of the whole run so far. Its peak would mislead, because the first run
+    /// of a task has the upstream to itself for a moment.
+    fn average_rate(&self, now: Instant) -> Option<f64> {
+        let is_measurable = !self.run_predates_lease
+            && self.delivered_piece_count >= RIVAL_PIECES_MIN
+            && self.granted_at < now;
+        is_measurable
+            .then(|| f64::from(self.delivered_piece_count) / (now - self.granted_at).as_secs_f64())
+    }
+}
+
 impl Leases {
-    /// Shows the rate of the runs of `node` to the leases of the other members.
+    /// Records the rates of the runs of `node`. Those that have just ended stay rivals of the other
+    /// members' leases.
     pub(super) fn record_as_rival(&mut self, node: NodeId, now: Instant) {
-        let measured = self.active.values().filter(|lease| {
-            lease.fetcher == node
-                && !lease.run_predates_lease
-                && lease.delivered_piece_count >= RIVAL_PIECES_MIN
-                && lease.granted_at < now
-        });
-        let rates = measured.map(|lease| {
-            f64::from(lease.delivered_piece_count) / (now - lease.granted_at).as_secs_f64()
-        });
-        let Some(rate) = rates.reduce(f64::max) else {
-            return;
-        };
-        let best = self.best_rates.entry(node).or_default();
-        *best = best.max(rate);
-        for lease in self.active.values_mut() {
-            if lease.fetcher != node && rate > lease.rival.map_or(0.0, |(_, best)| best) {
-                lease.rival = Some((node, rate));
+        let runs = self.active.values().filter(|lease| lease.fetcher == node);
+        let rates =
+            runs.filter_map(|lease| Some((lease.average_rate(now)?, lease.outstanding.is_empty())));
+        for (rate, has_ended) in Vec::from_iter(rates) {
+            let best = self.best_rates.entry(node).or_default();
+            *best = best.max(rate);
+            for lease in self.active.values_mut() {
+                let is_fastest = lease.ended_rival.is_none_or(|(_, best)| rate > best);
+                if has_ended && lease.fetcher != node && is_fastest {
+                    lease.ended_rival = Some((node, rate));
+                }
             }
         }
+    }
+
+    /// The other member with the fastest run during that of `lease`, and its pieces per second.
+    fn fastest_rival(&self, lease: &ActiveLease, now: Instant) -> Option<(NodeId, f64)> {
+        self.active
+            .values()
+            .filter(|other| other.fetcher != lease.fetcher)
+            .filter_map(|other| Some((other.fetcher, other.average_rate(now)?)))
+            .chain(lease.ended_rival)
+            .max_by(|(_, one), (_, other)| one.total_cmp(other))
     }
 
     /// Ends the leases whose fetcher is far slower, with all its runs, than one run of another
@@ -45,7 +62,7 @@ impl Leases {
     /// response is slow then, or the upstream has just stalled for all.
     pub(in crate::home) fn end_overtaken(&mut self, now: Instant) -> Vec<(NodeId, NodeId)> {
         let overtaken = self.active.iter().filter_map(|(id, lease)| {
-            let (rival, rival_rate) = lease.rival?;
+            let (rival, rival_rate) = self.fastest_rival(lease, now)?;
             let run_count = self.run_count_of(lease.fetcher) as f64;
             let is_slow = |rate: f64| rate * run_count * OVERTAKING_FACTOR < rival_rate;
             let best_rate = self.best_rates.get(&lease.fetcher).copied();
@@ -98,5 +115,40 @@ impl Leases {
             .iter()
             .skip(longest.outstanding.count() as usize / 2);
         PieceRange::gather(back_half).pop()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::disallowed_methods, reason = "tests need a starting instant")]
+
+    use std::time::Duration;
+
+    use darter_tracker::{LeaseId, PieceIndex};
+
+    use super::*;
+    use crate::tuning::Tuning;
+
+    #[test]
+    fn a_rival_counts_with_its_whole_run_and_not_with_its_start() {
+        let [first, second] = [1, 2].map(|byte| NodeId::from_bytes([byte; 16]));
+        // The first fetcher gets a piece every 50 ms until it has this many of its 13.
+        for (fast_piece_count, expected) in [(3, vec![]), (13, vec![(second, first)])] {
+            let start = Instant::now();
+            let at = |ms: u32| start + Duration::from_millis(ms.into());
+            let mut leases = Leases::new(Tuning::DEFAULT);
+            for (id, fetcher, piece) in [(1, first, 0), (2, second, 13)] {
+                let run = PieceRange {
+                    first: PieceIndex(piece),
+                    count: 13,
+                };
+                leases.grant(LeaseId(id), fetcher, run, 26, start);
+            }
+            for piece in 0..fast_piece_count {
+                leases.record_piece(PieceIndex(piece), first, at(50 * (piece + 1)));
+            }
+            leases.record_piece(PieceIndex(13), second, at(1000));
+            assert_eq!(leases.end_overtaken(at(2000)), expected);
+        }
     }
 }
