@@ -167,7 +167,7 @@ pub(super) const KEYS: &[KeyDefinition] = &[
         "proxy.tls",
         "null",
         "Serve TLS on proxy.listen. Some clients only send credentials to a remote proxy over TLS. \
-         Clients on loopback, and those of endpoints.listen, may still use plain HTTP.",
+         Listeners on loopback, and endpoints.listen, still accept plain HTTP too.",
         &["{cert: /etc/darter/proxy.crt, key: /etc/darter/proxy.key}"],
     ),
     scalar(

@@ -347,9 +347,9 @@ impl Proxy {
         // fails, a normal close would make it look complete, so the connection is *aborted*. With a
         // linger time of zero, the close sends a TCP reset, which tells the client of the failure.
         stream.on_abort(|socket| _ = socket.set_zero_linger());
-        // Pods and programs on this host use the endpoints without TLS, even with `proxy.tls`.
+        // Pods and trusted local programs use the endpoints without TLS, even with `proxy.tls`.
         let may_choose = match self.tls {
-            Some(_) => inbound.is_loopback_client || inbound.endpoints_only,
+            Some(_) => inbound.may_reach_any_host || inbound.endpoints_only,
             None => inbound.is_at_runtime_address,
         };
         let identity = if may_choose {

@@ -138,19 +138,21 @@ async fn a_client_that_stops_reading_is_disconnected() {
 }
 
 #[tokio::test]
-async fn a_tls_listener_rejects_plain_http() {
+async fn a_tls_proxy_accepts_plain_http_only_on_loopback_and_from_pods() {
     let ca = TestCa::new();
     let registry = RecordingRegistry::start(None, hello).await;
     let mut setup = ProxySetup::of(&registry);
     setup.settings.tls = Some(ca.certificate(&["localhost"]));
     let proxy = setup.start().await;
-    let answer = raw(
-        &mut proxy.dial().await,
-        b"GET /v2/ HTTP/1.1\r\nhost: localhost\r\n\r\n",
-    )
-    .await;
+    let everywhere = proxy.listen("0.0.0.0:0", crate::ListenerKind::Proxy).await;
+    let plain = b"GET /v2/ HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\r\n";
+    let answer = raw(&mut everywhere.dial().await, plain).await;
     assert!(!answer.starts_with("HTTP/"), "{answer}");
     assert!(registry.take().is_empty());
+    for listener in [&proxy, &proxy.for_pods().await] {
+        let answer = raw(&mut listener.dial().await, plain).await;
+        assert!(answer.starts_with("HTTP/"), "{answer}");
+    }
     let tls = tls_client(&trusting(&[&ca.pair.chain[0]]));
     let stream = tls
         .connect(server_name("localhost"), proxy.dial().await)

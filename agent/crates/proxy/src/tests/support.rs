@@ -630,7 +630,7 @@ impl RunningProxy {
         self.listen("0.0.0.0:0", ListenerKind::Endpoints).await
     }
 
-    async fn listen(&self, address: &str, kind: ListenerKind) -> Self {
+    pub(super) async fn listen(&self, address: &str, kind: ListenerKind) -> Self {
         let listener = TcpListener::bind(address).await.unwrap();
         let address = ([127, 0, 0, 1], listener.local_addr().unwrap().port()).into();
         let serving = self.proxy.clone().serve(listener, kind, self.stop.clone());
