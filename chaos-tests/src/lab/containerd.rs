@@ -206,11 +206,15 @@ impl Runtime for Containerd {
             "containerd has {line:?}, pushed was {}",
             image.manifest
         );
+        // Through ctr's own pipes, the last output of a short-lived container can be lost.
+        let log = self.dir.join("container.log");
+        std::fs::write(&log, "")?;
         let run = self
-            .ctr(["run", "--rm", "--fifo-dir"])
-            .arg(self.dir.join("fifo"))
+            .ctr(["run", "--rm", "--log-uri"])
+            .arg(format!("file://{}", log.display()))
             .args([name, "lab"]);
-        image.check_print(&run.within(RUN_DEADLINE).output().await?)
+        run.within(RUN_DEADLINE).output().await?;
+        image.check_print(&std::fs::read_to_string(&log)?)
     }
 
     async fn forget(&self, name: &str) -> Result<()> {
