@@ -36,6 +36,14 @@ const HERD_TIME_MAX: Duration = Duration::from_millis(1500);
 /// The round trips that a request may need: a handshake, the request, and one loss.
 const ROUND_TRIPS_PER_REQUEST: u32 = 4;
 
+/// How many times as late as this node a member may be. A member that all others call needs that
+/// many more turns on a CPU that is short.
+pub(crate) fn herd_factor(member_count: usize) -> u32 {
+    const MEMBERS_PER_TURN: usize = 24;
+    const FACTOR_MAX: usize = 8;
+    (member_count / MEMBERS_PER_TURN).clamp(1, FACTOR_MAX) as u32
+}
+
 /// The members that this node waits for, or has waited for lately.
 #[derive(Debug, Default)]
 pub(crate) struct Liveness {
@@ -88,7 +96,8 @@ impl Liveness {
         now: Instant,
     ) -> Findings {
         // A packet waits for the scheduler of each of the two nodes.
-        self.own_lag.record_delay(lateness * 2, now);
+        let lag = lateness * 2 * herd_factor(node_view.member_count());
+        self.own_lag.record_delay(lag, now);
         for member in awaited {
             self.members
                 .entry(*member)

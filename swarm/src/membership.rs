@@ -44,6 +44,7 @@ use rand::SeedableRng;
 use rand::rngs::StdRng;
 
 use crate::identity::{ClusterKeys, NodeKey, SignedEvent};
+use crate::liveness::herd_factor;
 use crate::times;
 
 mod compare;
@@ -345,13 +346,19 @@ impl Membership {
     pub fn handle_timer(&mut self, now: Instant) {
         if let Some(deadline) = self.timers.next_deadline().filter(|at| *at < now) {
             let lateness = now - deadline;
-            self.local_health.record_lateness(lateness, now);
+            let herd_factor = herd_factor(self.foca.num_members() + 1);
+            self.local_health
+                .record_lateness(lateness * herd_factor, now);
             // The time in which this member did not run counts against nobody.
             if lateness > times::PULSE {
                 self.timers.postpone_all(lateness);
             }
         }
-        while let Some(timer) = self.timers.pop_due(now) {
+        while let Some(timer) = self
+            .timers
+            .pop_due(now)
+            .or_else(|| self.timers.pop_due_gossip(now))
+        {
             if self.is_suspicion_refuted(&timer) {
                 continue;
             }
@@ -393,8 +400,10 @@ impl Membership {
     #[must_use]
     pub fn poll_timeout(&self) -> Option<Instant> {
         let schedule_due = self.schedule.due().filter(|_| !self.departure.is_leaving());
+        let has_news = self.foca.updates_backlog() + self.foca.custom_broadcast_backlog() > 0;
         [
             self.timers.next_deadline(),
+            self.timers.gossip_deadline().filter(|_| has_news),
             self.datagrams.fallback.next_repeat_at(),
             self.death_reports.next_due_at(),
             self.rejoin.due_at(),

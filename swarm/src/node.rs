@@ -152,6 +152,12 @@ impl Node {
         &self.reachability
     }
 
+    /// Returns how much longer than on an idle cluster a member may take to respond.
+    #[must_use]
+    pub fn slack(&self) -> Duration {
+        self.liveness.slack()
+    }
+
     /// Returns the next output.
     pub fn poll_output(&mut self, node_view: &dyn NodeView) -> Option<NodeOutput> {
         let output = self.outputs.pop_front()?;

@@ -24,10 +24,16 @@ pub(super) struct Timers {
     heap: BinaryHeap<Reverse<(Instant, Timer<SwimIdentity>, u64)>>,
     /// Sequence numbers keep equal timers in insertion order.
     last_sequence_number: u64,
+    /// The timer of periodic gossip. It is apart, because it need not wake a member without news.
+    gossip: Option<(Instant, Timer<SwimIdentity>)>,
 }
 
 impl Timers {
     pub(super) fn push(&mut self, deadline: Instant, timer: Timer<SwimIdentity>) {
+        if matches!(timer, Timer::PeriodicGossip(_)) {
+            self.gossip = Some((deadline, timer));
+            return;
+        }
         if matches!(timer, Timer::RemoveDown(_)) && self.heap.len() >= QUEUE_LENGTH_MAX_FOR_REMOVALS
         {
             return;
@@ -45,6 +51,16 @@ impl Timers {
         self.heap.pop().map(|Reverse((_, timer, _))| timer)
     }
 
+    /// Removes and returns the timer of periodic gossip, if it is due.
+    pub(super) fn pop_due_gossip(&mut self, now: Instant) -> Option<Timer<SwimIdentity>> {
+        let due = self.gossip.take_if(|(deadline, _)| *deadline <= now);
+        due.map(|(_, timer)| timer)
+    }
+
+    pub(super) fn gossip_deadline(&self) -> Option<Instant> {
+        self.gossip.as_ref().map(|(deadline, _)| *deadline)
+    }
+
     pub(super) fn postpone_all(&mut self, delay: Duration) {
         let timers = std::mem::take(&mut self.heap).into_iter();
         let postpone =
@@ -52,7 +68,7 @@ impl Timers {
         self.heap = timers.map(postpone).collect();
     }
 
-    /// The earliest deadline.
+    /// The earliest deadline, apart from that of gossip.
     pub(super) fn next_deadline(&self) -> Option<Instant> {
         self.heap.peek().map(|Reverse((deadline, ..))| *deadline)
     }

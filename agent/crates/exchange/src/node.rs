@@ -23,11 +23,13 @@ use darter_common::clock;
 use darter_metrics::Metrics;
 use darter_store::Store;
 use darter_swarm::membership::MembershipEvent;
-use darter_swarm::node::{Node, NodeMessage, NodeOutput, Reachability, SearchProgress};
+use darter_swarm::node::{
+    Node, NodeMessage, NodeOutput, NodeView as _, Reachability, SearchProgress,
+};
 use darter_swarm::times;
 use darter_swarm::tuning::Tuning;
 use darter_tracker::{EventBody, NodeId, ServiceDownRequest, TaskId, Tracker};
-use darter_transport::Transport;
+use darter_transport::{Load, Transport};
 use futures_util::stream::{BoxStream, SelectAll};
 use futures_util::{FutureExt as _, StreamExt as _};
 use tokio::sync::{broadcast, mpsc, oneshot, watch};
@@ -320,6 +322,7 @@ impl<'a, T: Tracker + 'static> NodeLoop<'a, T> {
     fn handle_timeout(&mut self) {
         let now = clock::now();
         self.node.handle_timeout(&*self.node_view, now);
+        self.tell_transport_of_load();
         if now >= self.next_maintenance_at {
             self.next_maintenance_at = now + times::PULSE / 2;
             for (task, pull) in &mut self.pulls {
@@ -349,7 +352,17 @@ impl<'a, T: Tracker + 'static> NodeLoop<'a, T> {
         }
     }
 
+    fn tell_transport_of_load(&self) {
+        if let Some((_, transport)) = &self.node_view.gossip_and_transport {
+            transport.set_load(Load {
+                member_count: self.node_view.member_count(),
+                slack: self.node.slack(),
+            });
+        }
+    }
+
     fn handle_roster_change(&mut self) {
+        self.tell_transport_of_load();
         let home_state = self.node.state_as_home();
         home_state.set_zones(self.node_view.zones());
         self.node

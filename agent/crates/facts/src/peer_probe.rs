@@ -6,11 +6,11 @@
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use darter_common::single_flight::SingleFlight;
 use darter_exchange::questions::{Answerers, MemberClient, Question};
 use futures_util::StreamExt as _;
 use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
-use rand::seq::IteratorRandom as _;
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 
@@ -45,6 +45,7 @@ type Probe = dyn Fn(ProbeRequest) -> BoxFuture<'static, Option<bool>> + Send + S
 pub struct PeerProbes {
     members: MemberClient,
     probe: OnceLock<Box<Probe>>,
+    probes_for_members: SingleFlight<ProbeRequest, Option<bool>>,
 }
 
 impl PeerProbes {
@@ -54,6 +55,7 @@ impl PeerProbes {
         Self {
             members,
             probe: OnceLock::new(),
+            probes_for_members: SingleFlight::new(TIMEOUT),
         }
     }
 
@@ -65,18 +67,18 @@ impl PeerProbes {
         self.probe.get_or_init(|| Box::new(probe));
     }
 
-    /// Returns whether the upstream responds to any of up to `ASKED_MAX` random members. Only the
+    /// Returns whether the upstream responds to any of up to `ASKED_MAX` members. Only the
     /// replies that arrive within `TIMEOUT` count. A stopping agent that has already left its
     /// cluster cannot ask, and returns `true`. The outage then stays unconfirmed, so that
     /// `when_registry_down: allow`, which serves clients without a grant, does not apply.
     pub async fn is_up_for_any_member(&self, request: &ProbeRequest) -> bool {
-        let members = self
-            .members
-            .others()
-            .into_iter()
-            .sample(&mut rand::rng(), ASKED_MAX);
+        // All nodes ask the same members, whose probes then serve them all. Otherwise a rollout
+        // would multiply its requests to an upstream that is already slow.
+        let members = self.members.ranked_as_home_of(&request.server);
         let replies: FuturesUnordered<_> = members
             .into_iter()
+            .flatten()
+            .take(ASKED_MAX)
             .map(|member| self.members.ask(member, request))
             .collect();
         let is_up = replies.any(|reply| async move { matches!(reply, Ok(Some(true))) });
@@ -106,7 +108,11 @@ impl PeerProbes {
     /// Has this node probe upstreams for other members.
     pub fn register_answerers(self: &Arc<Self>, answerers: &mut Answerers) {
         answerers.register(self, |probes, _, request: ProbeRequest| async move {
-            timeout(TIMEOUT, probes.probe.get()?(request)).await.ok()?
+            let probe = probes.probe.get()?(request.clone());
+            let shared = probes
+                .probes_for_members
+                .run_or_join_sharing_result(request, probe);
+            timeout(TIMEOUT, shared).await.ok()?
         });
     }
 }

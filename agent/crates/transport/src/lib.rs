@@ -11,7 +11,7 @@
 //!
 //! - `peer` has a peer's ID and address.
 //! - `identity` creates and parses certificates, and `tls` authenticates peers with them.
-//! - `selection` chooses the transport for a stream.
+//! - `selection` chooses the transport for a stream, and `load` has what lengthens the timeouts.
 //! - `quic` configures the UDP socket and QUIC's flow-control windows. `pool` owns all QUIC
 //!   connections, and `link` has the type for one connection.
 //! - `tcp` is the other transport, with a pool of its own.
@@ -28,6 +28,7 @@ mod frame;
 mod identity;
 mod keyed;
 mod link;
+mod load;
 mod peer;
 mod pool;
 mod quic;
@@ -48,7 +49,7 @@ use darter_metrics::{FallbackToQuicReason, Metrics};
 use darter_swarm::identity::{ClusterKeys, NodeKey};
 use darter_tracker::NodeId;
 use tokio::net::TcpListener;
-use tokio::sync::{Mutex, mpsc, oneshot};
+use tokio::sync::{Mutex, mpsc, oneshot, watch};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
@@ -56,6 +57,7 @@ pub use darter_metrics::TransportKind;
 pub use error::{FRAME_BYTES_MAX, NetError};
 pub use frame::{FrameReceiver, FrameSender, IncomingStream, PeerStream, decode, encode};
 pub use identity::{CertificateRefusal, CertifyError};
+pub use load::Load;
 pub use peer::Peer;
 pub use pool::TRANSPORT_CLOSE_TIMEOUT;
 pub use selection::TransportMode;
@@ -95,6 +97,7 @@ struct TransportState {
     timing: Timing,
     live_connections: Arc<LiveConnections>,
     mode: TransportMode,
+    load: watch::Sender<Load>,
     metrics: Arc<Metrics>,
     /// Sends requests for a connection to the QUIC pool.
     quic_open_tx: mpsc::Sender<QuicOpenRequest>,
@@ -153,6 +156,7 @@ impl Transport {
         let (incoming_tx, incoming) = mpsc::channel(ACCEPT_QUEUE_MAX);
         let closing = CancellationToken::new();
         let live_connections = Arc::new(LiveConnections::default());
+        let load = watch::Sender::new(Load::default());
         let mut pools = Vec::new();
         let mut tcp_open_tx = None;
         let mut tunnelled_endpoint = None;
@@ -170,6 +174,7 @@ impl Transport {
                     // If a stream that this agent has opened receives nothing for this long, later
                     // streams to that peer use QUIC.
                     selection::first_byte_timeout(mode, timing.silence_timeout),
+                    load.subscribe(),
                 ),
                 metrics.clone(),
                 incoming_tx.clone(),
@@ -186,7 +191,7 @@ impl Transport {
             endpoint.clone(),
             tunnelled_endpoint,
             tls,
-            timing,
+            (timing, load.subscribe()),
             metrics.clone(),
             incoming_tx,
             live_connections.clone(),
@@ -206,6 +211,7 @@ impl Transport {
                 timing,
                 live_connections,
                 mode,
+                load,
                 metrics,
                 quic_open_tx,
                 tcp_open_tx,
@@ -214,6 +220,16 @@ impl Transport {
                 pools: Mutex::new(pools),
             }),
         })
+    }
+
+    /// Sets the load, for the connections and streams that are opened from now on.
+    pub fn set_load(&self, load: Load) {
+        self.shared.load.send_replace(load);
+    }
+
+    /// Returns the load that was last set.
+    pub fn load(&self) -> Load {
+        *self.shared.load.borrow()
     }
 
     /// Returns whether [`Self::close`] has been called.
@@ -239,9 +255,9 @@ impl Transport {
     /// only the fallback. Fails if another member responds at the peer's address. The peer sees the
     /// stream once the first bytes are sent.
     ///
-    /// A dial takes at most 10 s. If the peer allows no further stream, the call waits at most 3 s
-    /// for one. A connection that turns out to be dead is replaced once, but a failed dial is not
-    /// repeated. Cancel safe.
+    /// A dial takes at most 10 s, plus [`Load::slack`]. If the peer allows no further stream, the
+    /// call waits at most 3 s for one. A connection that turns out to be dead is replaced once, but
+    /// a failed dial is not repeated. Cancel safe.
     ///
     /// # Errors
     /// Fails if no stream can be opened. Nothing has been sent to the peer.
@@ -281,7 +297,8 @@ impl Transport {
             return self.open_quic(peer).await;
         }
         // If this times out, the pool still completes the dial, and a later stream can use it.
-        let opened = tokio::time::timeout(selection::TCP_DIAL_WAIT, self.open_tcp(peer)).await;
+        let dial_wait = selection::TCP_DIAL_WAIT + self.load().slack;
+        let opened = tokio::time::timeout(dial_wait, self.open_tcp(peer)).await;
         let failure = match opened.unwrap_or(Err(tcp::TcpOpenError::StillDialling)) {
             Ok(stream) => return Ok(stream),
             Err(failure) => failure,

@@ -18,7 +18,7 @@ use darter_common::readable::error_chain;
 use darter_metrics::Metrics;
 use darter_tracker::NodeId;
 use quinn::{Connection, ConnectionError, Endpoint, VarInt};
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinError;
 use tokio::time::{Duration, MissedTickBehavior};
 use tokio_util::sync::CancellationToken;
@@ -27,6 +27,7 @@ use tracing::{debug, error};
 use super::error::{NetError, close, is_certificate_refusal};
 use super::keyed::KeyedTasks;
 use super::link::{LinkGuard, LiveConnections, QuicLink};
+use super::load::Load;
 use super::quic::{self, CONNECTIONS_MAX, HANDSHAKES_MAX, HANDSHAKES_UNVALIDATED_MAX, Timing};
 use super::refusals::RefusalLog;
 use super::selection;
@@ -80,6 +81,7 @@ pub(super) struct QuicPool {
     last_dial_was_tunnelled: bool,
     tls: Arc<TlsConfigs>,
     timing: Timing,
+    load: watch::Receiver<Load>,
     /// Logs the handshakes in which either side has refused the other's certificate.
     refusals: RefusalLog,
     incoming_streams: mpsc::Sender<IncomingStream>,
@@ -101,7 +103,7 @@ impl QuicPool {
         endpoint: Endpoint,
         tunnelled: Option<TunnelledEndpoint>,
         tls: Arc<TlsConfigs>,
-        timing: Timing,
+        (timing, load): (Timing, watch::Receiver<Load>),
         metrics: Arc<Metrics>,
         incoming_streams: mpsc::Sender<IncomingStream>,
         live_connections: Arc<LiveConnections>,
@@ -112,6 +114,7 @@ impl QuicPool {
             last_dial_was_tunnelled: false,
             tls,
             timing,
+            load,
             refusals: RefusalLog::new(metrics),
             incoming_streams,
             live_connections,
@@ -184,14 +187,15 @@ impl QuicPool {
         if !is_dialling {
             let udp = self.endpoint.clone();
             let tunnelled = self.tunnelled.clone();
-            let udp_head_start = selection::udp_head_start(self.last_dial_was_tunnelled);
+            let load = *self.load.borrow();
+            let udp_head_start = selection::udp_head_start(self.last_dial_was_tunnelled, load);
             let dial = tasks::dial(
                 udp,
                 tunnelled,
                 udp_head_start,
                 self.tls.clone(),
                 peer,
-                self.timing,
+                self.timing.under(load),
             );
             self.dials.spawn(peer, dial);
         }
@@ -208,9 +212,10 @@ impl QuicPool {
             let _ = incoming.retry();
         } else {
             let remote = incoming.remote_address().ip().to_canonical();
+            let timing = self.timing.under(*self.load.borrow());
             self.handshakes.spawn(
                 remote,
-                tasks::handshake(incoming, self.timing.quic_handshake_timeout()),
+                tasks::handshake(incoming, timing.quic_handshake_timeout),
             );
         }
     }

@@ -18,6 +18,7 @@ use socket2::{Domain, Protocol, Socket, Type};
 use tracing::debug;
 
 use super::identity::CertifyError;
+use crate::load::Load;
 use crate::weak_socket::WeakSocket;
 
 /// The timeouts of a connection, in one struct so that tests can shorten them.
@@ -25,9 +26,10 @@ use crate::weak_socket::WeakSocket;
 pub(super) struct Timing {
     /// The timeout of a TCP handshake. Pieces use QUIC meanwhile.
     pub(super) handshake_timeout: Duration,
-    /// A connection on which nothing has arrived for this long is dead, and a QUIC handshake gets a
-    /// third of it. Callers find silent members far sooner. A short timeout would only make starved
-    /// agents repeat their handshakes, and idle ones send more keep-alives.
+    pub(super) quic_handshake_timeout: Duration,
+    /// A connection on which nothing has arrived for this long is dead. Callers find silent members
+    /// far sooner. A short timeout would only make starved agents repeat their handshakes, and idle
+    /// ones send more keep-alives.
     pub(super) connection_timeout: Duration,
     /// A TCP stream on which nothing has arrived for this long is aborted.
     pub(super) silence_timeout: Duration,
@@ -43,14 +45,20 @@ impl Timing {
     /// The values that an agent uses outside tests.
     pub(super) const DEFAULT: Self = Self {
         handshake_timeout: Duration::from_secs(3),
+        quic_handshake_timeout: Duration::from_secs(10),
         connection_timeout: Duration::from_secs(30),
         silence_timeout: Duration::from_secs(5),
         keep_alive_interval: Duration::from_millis(1500),
         unused_timeout: Duration::from_secs(60),
     };
 
-    pub(super) fn quic_handshake_timeout(&self) -> Duration {
-        self.connection_timeout / 3
+    pub(super) fn under(self, load: Load) -> Self {
+        Self {
+            handshake_timeout: self.handshake_timeout + load.slack,
+            quic_handshake_timeout: self.quic_handshake_timeout + load.slack,
+            silence_timeout: self.silence_timeout + load.slack,
+            ..self
+        }
     }
 }
 
@@ -78,9 +86,13 @@ const SEND_WINDOW_BYTES: u64 = 8 * 1024 * 1024;
 /// The socket buffer size, if the system permits it. It has space for the packets that arrive at 1
 /// Gb/s during 30 ms in which the process is not scheduled.
 const SOCKET_BUFFER_BYTES: usize = 4 * 1024 * 1024;
-/// The estimate of the round-trip time until the first measurement. It also determines how soon a
-/// lost first packet is retransmitted.
-const INITIAL_RTT: Duration = Duration::from_millis(5);
+/// The estimate of the round-trip time until the first measurement. The first packet is
+/// retransmitted after three times this, so less would multiply the packets of a herd that dials one
+/// busy home.
+const INITIAL_RTT: Duration = Duration::from_millis(40);
+/// The least step of path MTU discovery. It is over half the way from QUIC's 1200 bytes to
+/// [`UDP_PAYLOAD_BYTES_MAX`], so that Ethernet costs one probe instead of four.
+const MTU_STEP_BYTES_MIN: u16 = 127;
 /// The largest UDP payload that path MTU discovery tries. It fits in an Ethernet frame with IPv6.
 const UDP_PAYLOAD_BYTES_MAX: u16 = 1452;
 /// The largest UDP payload that works with segmentation offload (GSO). quinn 0.11 sends up to ten
@@ -101,10 +113,11 @@ const ACK_THRESHOLD: u32 = 10;
 /// <https://github.com/quinn-rs/quinn/blob/8192ed399a26/quinn-proto/src/connection/ack_frequency.rs>
 const ACK_DELAY_MAX: Duration = Duration::from_millis(25);
 /// Beyond this many concurrent handshakes, a new peer must first prove its address with a Retry
-/// packet (RFC 9000, section 8.1.2).
-pub(super) const HANDSHAKES_UNVALIDATED_MAX: usize = 32;
+/// packet (RFC 9000, section 8.1.2). That doubles the packets of a handshake, so the limit has room
+/// for the members that dial one home in a rollout.
+pub(super) const HANDSHAKES_UNVALIDATED_MAX: usize = 256;
 /// Concurrent incoming handshakes. Further ones are ignored, and their peers retry.
-pub(super) const HANDSHAKES_MAX: usize = 128;
+pub(super) const HANDSHAKES_MAX: usize = 384;
 
 const _: () = assert!(UDP_PAYLOAD_BYTES_MAX <= GSO_PAYLOAD_BYTES_MAX);
 const _: () = assert!(CONNECTIONS_MAX * WINDOW_BYTES_MIN as usize <= RECEIVE_BUDGET_BYTES as usize);
@@ -171,7 +184,9 @@ pub(super) fn client_config(
 /// Returns the windows, limits and timers that both sides use.
 fn transport_config(timing: &Timing) -> Arc<TransportConfig> {
     let mut mtu_discovery = MtuDiscoveryConfig::default();
-    mtu_discovery.upper_bound(UDP_PAYLOAD_BYTES_MAX);
+    mtu_discovery
+        .upper_bound(UDP_PAYLOAD_BYTES_MAX)
+        .minimum_change(MTU_STEP_BYTES_MIN);
     let mut acks = AckFrequencyConfig::default();
     acks.ack_eliciting_threshold(VarInt::from_u32(ACK_THRESHOLD))
         .max_ack_delay(Some(ACK_DELAY_MAX));
@@ -191,7 +206,7 @@ fn transport_config(timing: &Timing) -> Arc<TransportConfig> {
         .mtu_discovery_config(Some(mtu_discovery))
         .ack_frequency_config(Some(acks))
         .max_idle_timeout(Some(IdleTimeout::from(idle_timeout_ms)))
-        .keep_alive_interval(Some(timing.connection_timeout / 3));
+        .keep_alive_interval(Some(timing.connection_timeout * 2 / 3));
     Arc::new(transport)
 }
 

@@ -19,6 +19,7 @@ const DEADLINE: Duration = Duration::from_secs(20);
 /// The agent's timeouts, shortened where a test waits for them.
 const TIMING: Timing = Timing {
     handshake_timeout: Duration::from_secs(5),
+    quic_handshake_timeout: Duration::from_millis(667),
     connection_timeout: Duration::from_secs(2),
     silence_timeout: Duration::from_secs(2),
     keep_alive_interval: Duration::from_millis(200),

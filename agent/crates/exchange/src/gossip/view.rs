@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use darter_store::{BlobStatus, Store};
 use darter_swarm::node::{NodeView, StoredBlob};
@@ -34,6 +35,13 @@ impl AgentView {
         let (gossip, transport) = self.gossip_and_transport.as_ref()?;
         let addr = gossip.roster.borrow().other_members.get(&id)?.peer_address;
         Some((transport, Peer { id, addr }))
+    }
+
+    /// Returns how much longer than on an idle cluster a member may take to respond.
+    pub(crate) fn slack(&self) -> Duration {
+        self.gossip_and_transport
+            .as_ref()
+            .map_or(Duration::ZERO, |(_, transport)| transport.load().slack)
     }
 
     /// Returns the zone of each member that has one. A zone is identified by a number that stands

@@ -63,6 +63,13 @@ impl MemberClient {
             .map(|(_, roster)| roster.borrow().clone())
     }
 
+    /// Returns how much longer than on an idle cluster a member may take to respond.
+    pub fn slack(&self) -> Duration {
+        self.transport_and_roster
+            .as_ref()
+            .map_or(Duration::ZERO, |(transport, _)| transport.load().slack)
+    }
+
     /// Returns all members but this node.
     pub fn others(&self) -> Vec<Member> {
         self.roster()

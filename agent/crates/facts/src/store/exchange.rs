@@ -1,8 +1,7 @@
 //! Exchanges facts with the other members.
 //!
 //! A fact stays with the node that has learnt it, and belongs to a *scope*, which is a repository
-//! or a server. The scope's two homes get a copy of most facts (see `Subject::is_replicated`). A
-//! fact that invalidates an earlier one goes to all members.
+//! or a server. The scope's two homes get a copy of most facts (see the module `publish`).
 //!
 //! Finding a fact does not depend on those copies. In an outage, the scope's first home runs a
 //! *survey*: it compares facts with all members, and shares the result among concurrent requests.
@@ -29,7 +28,7 @@ use tokio::time::{Instant, timeout};
 
 use super::table::{FactTable, TEXT_BYTES_MAX, text_bytes};
 use crate::fact::{CLOCK_TOLERANCE, ClockOffset, Scope, SentFacts, Subject};
-use crate::fact::{Fact, FactPurpose, FactReply, FactRequest, Facts, Grantee};
+use crate::fact::{Fact, FactPurpose, FactReply, FactRequest, Facts};
 
 /// The most facts in one message. The limit makes a message fit into one frame of a stream between
 /// members.
@@ -43,6 +42,9 @@ const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How long a home has for a survey, which may have to wait for an earlier survey.
 const SURVEY_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The most members that are asked for a survey, one after the other.
+const SURVEY_ATTEMPTS_MAX: usize = 3;
 
 /// How long a survey's result is reused while the members stay the same. Reuse is safe: a fact that
 /// invalidates the result reaches the home without a survey, because it goes to all members.
@@ -79,13 +81,6 @@ struct RecentSurveys {
     roster: Option<Arc<Roster>>,
     /// When the survey of each subject ended.
     subjects: BTreeMap<Subject, Instant>,
-}
-
-/// A change that has not been sent to the homes yet. It has its own copy of the fact, which the
-/// table may evict meanwhile.
-pub(super) struct FactChange {
-    pub(super) before: Fact,
-    pub(super) after: Fact,
 }
 
 /// This node's facts, and the client for the members that have further facts.
@@ -174,16 +169,21 @@ impl FactExchange {
         // No member stores a fact with more text than `TEXT_BYTES_MAX`, so an overlong subject is
         // not worth asking about.
         subjects.retain(|subject| text_bytes(scope, subject, &Fact::default()) <= TEXT_BYTES_MAX);
-        if let Some(Some(home)) = self.homes(scope).first() {
+        let mut asked = BTreeSet::new();
+        while let Some(home) = self.next_home(scope, &mut asked) {
+            // In an outage, all nodes fetch at once. If each then surveyed the cluster itself, busy
+            // homes would cost a connection between every two members.
+            if asked.len() > SURVEY_ATTEMPTS_MAX {
+                return;
+            }
             let local_facts = self.local_facts(scope, subjects.clone());
-            let reply = self.send(*home, FactPurpose::Survey, scope, &local_facts);
+            let reply = self.send(home, FactPurpose::Survey, scope, &local_facts);
             if let Ok(Some(facts)) = timeout(SURVEY_TIMEOUT, reply).await {
                 self.protect_from_eviction(scope, &subjects);
                 self.merge(scope, facts);
                 return;
             }
         }
-        // This node is the home, or the home has not replied.
         self.survey(scope, &subjects).await;
     }
 
@@ -202,39 +202,8 @@ impl FactExchange {
             }
             self.merge(scope, facts);
         };
-        join_all(self.homes(scope).into_iter().flatten().map(compare)).await;
-    }
-
-    /// Sends changed facts to their homes, and sends those that invalidate an earlier fact to all
-    /// members.
-    pub(super) async fn publish(&self, scope: Scope, changes: BTreeMap<Subject, FactChange>) {
-        let scope = &scope;
-        let homes = self.homes(scope);
-        let mut before = BTreeMap::new();
-        let mut updates = Facts::new();
-        for (subject, change) in changes {
-            before.insert(subject.clone(), change.before);
-            updates.push((subject, change.after));
-        }
-        let peer_homes = homes.iter().flatten();
-        let requests = peer_homes.map(|home| self.store_and_get_previous(*home, scope, &updates));
-        let mut replies = join_all(requests).await.into_iter().flatten();
-        // Many nodes may learn of the same change, and only one of them should tell all members. So
-        // each compares the change with what the first home knew before. Only the node that reaches
-        // that home first finds a difference. If this node is the first home, `before` already has
-        // what that home knew. If the first home has not replied, the reply of the second is used.
-        let is_first_home_a_peer = homes.first().is_some_and(Option::is_some);
-        if is_first_home_a_peer {
-            let known_to_home = replies.next().into_iter().flatten();
-            before.extend(known_to_home.filter(|(_, fact)| !fact.is_empty()));
-        }
-        updates.retain(|(subject, fact)| {
-            let before = before.get(subject);
-            before.is_some_and(|before| invalidates(subject, before, fact))
-        });
-        for facts in updates.chunks(MESSAGE_FACTS_MAX) {
-            self.compare_with_all(scope, facts).await;
-        }
+        let homes = self.ranked(scope).into_iter().take(HOME_COUNT);
+        join_all(homes.flatten().map(compare)).await;
     }
 
     /// Has a member store facts. Returns the facts that the member had before.
@@ -306,7 +275,7 @@ impl FactExchange {
     /// clock is behind or the request was delayed. Only a round trip to the sender tells which. If
     /// the round trip fails, the times are chosen so that they grant no extra access: no value is
     /// made newer, and no withdrawal older.
-    async fn convert_to_local_time(
+    pub(super) async fn convert_to_local_time(
         &self,
         sender: NodeId,
         scope: &Scope,
@@ -377,7 +346,7 @@ impl FactExchange {
     }
 
     /// Sends facts to all members, and merges theirs.
-    async fn compare_with_all(&self, scope: &Scope, facts: &[(Subject, Fact)]) {
+    pub(super) async fn compare_with_all(&self, scope: &Scope, facts: &[(Subject, Fact)]) {
         let compare = |member| self.send(member, FactPurpose::Compare, scope, facts);
         let replies = self.members.query_all(REPLY_TIMEOUT, compare).await;
         self.merge(scope, replies.into_iter().flatten());
@@ -423,40 +392,16 @@ impl FactExchange {
         Some((reply.facts, offset))
     }
 
-    /// Returns the scope's homes in rank order. `None` is this node.
-    fn homes(&self, scope: &Scope) -> Vec<Option<Member>> {
+    /// Returns the members in their order as the scope's homes. `None` is this node.
+    pub(super) fn ranked(&self, scope: &Scope) -> Vec<Option<Member>> {
         let name = format!("{} {}", scope.server, scope.repository);
-        self.members
-            .ranked_as_home_of(&name)
-            .into_iter()
-            .take(HOME_COUNT)
-            .collect()
+        self.members.ranked_as_home_of(&name)
     }
-}
 
-/// Returns whether a member that still has `before` could give a client what the upstream no longer
-/// would.
-fn invalidates(subject: &Subject, before: &Fact, after: &Fact) -> bool {
-    match (subject, before.value()) {
-        // A witness is only a blob with which access is tested, and no client is served from it.
-        (Subject::Witness, _) => false,
-        // A hub's description of a model has counters that change with every request, so a new
-        // value does not show that the model has changed. A description or a listing of files
-        // belongs to a revision, such as a branch. If the branch moves, the fact about the
-        // `Subject::Revision` goes to all members, and that is enough.
-        _ if subject.is_hub_metadata() => false,
-        (_, Some(value)) => after.value() != Some(value),
-        // Every pull from a registry with tokens begins with a refusal of a request without
-        // credentials, so that refusal is not sent to all members.
-        (Subject::Access(Grantee::NoCredentials), None) => false,
-        // If nothing is known of a client's access, the home may be new and lack an earlier grant
-        // that other members have. So a refusal is assumed to end such a grant.
-        (Subject::Access(_), None) => before.is_empty() && after.value().is_none(),
-        // Likewise, if nothing is known of a tag or branch, other members may have an older value.
-        // So the tag or branch is assumed to have moved.
-        (Subject::Tag(_) | Subject::TagForNoIndexClients(_) | Subject::Revision(_), None) => {
-            before.is_empty()
-        }
-        _ => false,
+    /// Adds the best home that is not in `asked` to it, and returns that home unless it is this
+    /// node.
+    pub(super) fn next_home(&self, scope: &Scope, asked: &mut BTreeSet<NodeId>) -> Option<Member> {
+        let mut above_this_node = self.ranked(scope).into_iter().map_while(|member| member);
+        above_this_node.find(|member| asked.insert(member.id))
     }
 }

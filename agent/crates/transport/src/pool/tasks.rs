@@ -6,7 +6,7 @@ use std::sync::Arc;
 use quinn::{Connection, ConnectionError, Endpoint};
 use rustls_pki_types::CertificateDer;
 use tokio::sync::mpsc;
-use tokio::time::{Duration, Instant, sleep, timeout};
+use tokio::time::{Duration, sleep, timeout};
 
 use crate::error;
 use crate::error::NetError;
@@ -20,12 +20,6 @@ use crate::tunnelled::TunnelledEndpoint;
 /// The server name that QUIC requires. It is neither sent nor checked, because a peer is identified
 /// by its key.
 const SERVER_NAME: &str = "darter";
-
-/// An agent whose timer fires later than this is short of CPU time.
-const LATENESS_MAX: Duration = Duration::from_millis(10);
-
-/// How often a starved agent repeats the head start of UDP.
-const HEAD_STARTS_MAX: usize = 8;
 
 /// A connection that this agent has dialled.
 pub(super) struct Dialled {
@@ -48,14 +42,7 @@ pub(super) async fn dial(
         let Some(TunnelledEndpoint { endpoint, tunnels }) = &tunnelled else {
             return std::future::pending().await;
         };
-        // A starved agent is late for the same reason as its handshake, which a second would slow.
-        for _ in 0..HEAD_STARTS_MAX {
-            let began_at = Instant::now();
-            sleep(udp_head_start).await;
-            if began_at.elapsed() < udp_head_start + LATENESS_MAX {
-                break;
-            }
-        }
+        sleep(udp_head_start).await;
         // The tunnel opens in the background. Until then, it queues the datagrams of `endpoint`.
         tunnels.dial(unmap_ipv4(peer.addr));
         connect(endpoint, &tls, peer, timing).await
@@ -86,7 +73,7 @@ async fn connect(
         SERVER_NAME,
     );
     let outcome = timeout(
-        timing.quic_handshake_timeout(),
+        timing.quic_handshake_timeout,
         connecting.map_err(|_| NetError::Unreachable)?,
     )
     .await;

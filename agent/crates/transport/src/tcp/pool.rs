@@ -13,7 +13,7 @@ use darter_common::readable::error_chain;
 use darter_metrics::Metrics;
 use darter_tracker::NodeId;
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinError;
 use tokio::time::{Duration, Instant, MissedTickBehavior};
 use tokio_rustls::{TlsAcceptor, server};
@@ -31,6 +31,7 @@ use crate::error::NetError;
 use crate::frame::{IncomingStream, PeerStream};
 use crate::keyed::KeyedTasks;
 use crate::link::LiveConnections;
+use crate::load::Load;
 use crate::peer::{Peer, unmap_ipv4};
 use crate::quic::Timing;
 use crate::refusals::RefusalLog;
@@ -140,6 +141,7 @@ pub(crate) struct TcpPool {
     timing: Timing,
     /// The timeout for the first bytes on a stream that this agent opened.
     first_byte_timeout: Duration,
+    load: watch::Receiver<Load>,
     metrics: Arc<Metrics>,
     /// Reports the handshakes in which one side has rejected the other.
     refusals: RefusalLog,
@@ -172,7 +174,7 @@ impl TcpPool {
     pub(crate) fn new(
         (listener, listen, tunnels): (TcpListener, SocketAddr, Arc<DatagramTunnels>),
         (server_config, tls): (rustls::ServerConfig, Arc<TlsConfigs>),
-        (timing, first_byte_timeout): (Timing, Duration),
+        (timing, first_byte_timeout, load): (Timing, Duration, watch::Receiver<Load>),
         metrics: Arc<Metrics>,
         incoming_streams: mpsc::Sender<IncomingStream>,
         live_connections: Arc<LiveConnections>,
@@ -186,6 +188,7 @@ impl TcpPool {
             tls,
             timing,
             first_byte_timeout,
+            load,
             refusals: RefusalLog::new(metrics.clone()),
             metrics,
             incoming_streams,
@@ -245,6 +248,10 @@ impl TcpPool {
         self.metrics.tcp_connections.set(0);
     }
 
+    fn load(&self) -> Load {
+        *self.load.borrow()
+    }
+
     // === Connections that this agent dials ===
 
     /// Serves a request from an idle connection, or queues it for a dial.
@@ -269,8 +276,9 @@ impl TcpPool {
         // A dial that has lasted `TCP_DIAL_WAIT` has already kept earlier callers waiting in vain,
         // so this caller does not wait for it. If another dial has succeeded, TCP works and a
         // connection may be free, so the slow dial is ignored.
+        let dial_wait = TCP_DIAL_WAIT + self.load().slack;
         let is_slow = |(other, since): &(Peer, Instant)| {
-            other.id == peer.id && now.duration_since(*since) >= TCP_DIAL_WAIT
+            other.id == peer.id && now.duration_since(*since) >= dial_wait
         };
         if self.dials.keys().any(is_slow) && !self.live_connections.has_dialled_over_tcp(peer.id) {
             let _ = reply.send(Err(TcpOpenError::StillDialling));
@@ -320,7 +328,7 @@ impl TcpPool {
             peer,
             self.tls.clone(),
             self.live_connections.tcp_read_counter(peer.id),
-            self.timing,
+            self.timing.under(self.load()),
         );
         self.dials.spawn((peer, now), dial);
         Ok(())
@@ -416,8 +424,8 @@ impl TcpPool {
             peer,
             tasks::supervise(
                 checked_out_conn,
-                self.timing,
-                self.first_byte_timeout,
+                self.timing.under(self.load()),
+                self.first_byte_timeout + self.load().slack,
                 self.closing.clone(),
             ),
         );
@@ -436,7 +444,11 @@ impl TcpPool {
         {
             self.handshakes.spawn(
                 remote,
-                tasks::handshake(stream, self.acceptor.clone(), self.timing),
+                tasks::handshake(
+                    stream,
+                    self.acceptor.clone(),
+                    self.timing.under(self.load()),
+                ),
             );
         }
     }
@@ -487,7 +499,7 @@ impl TcpPool {
                 remote,
                 streams,
                 idle_timeout,
-                self.timing,
+                self.timing.under(self.load()),
                 closing,
             ),
         );

@@ -74,7 +74,7 @@ impl HolderSearch {
         });
         let mut relays = relays.into_iter();
         let mut attempts = FuturesUnordered::new();
-        let mut patience = RELAY_TIMEOUT;
+        let mut patience = RELAY_TIMEOUT + self.node_view.slack();
         let mut awaited = awaited;
         loop {
             attempts.extend(relays.next().map(|relay| {
@@ -117,7 +117,7 @@ impl HolderSearch {
             let frame = stream.receive().await?.ok_or(NetError::AbortedByPeer)?;
             Ok((stream, frame))
         });
-        let opened = match timeout(RELAY_TIMEOUT, &mut opening).await {
+        let opened = match timeout(RELAY_TIMEOUT + self.node_view.slack(), &mut opening).await {
             Ok(opened) => opened,
             Err(_) => {
                 lock(&self.silent_since).insert(member, Instant::now());
