@@ -10,7 +10,7 @@ use darter_exchange::questions::Question;
 use darter_exchange::reports::GetNodeReport;
 use darter_facts::fact::FactRequest;
 use darter_facts::peer_probe::ProbeRequest;
-use darter_facts::questions::{LearnKeys, PublishFacts, SelectFacts};
+use darter_facts::questions::{LearnKeys, SelectFacts};
 use darter_placement::hold::question::{
     FindFolder, FollowSource, ListFolder, ReadSmallFiles, ReportHold,
 };
@@ -35,7 +35,6 @@ pub(crate) fn check(body: &[u8]) {
     check_as::<ListFolder>(body);
     check_as::<MatchLabels>(body);
     check_as::<ProbeRequest>(body);
-    check_as::<PublishFacts>(body);
     check_as::<ReadNote>(body);
     check_as::<ReadSmallFiles>(body);
     check_as::<RemoveTask>(body);

@@ -81,6 +81,8 @@ pub mod verdict;
 pub mod voucher;
 pub mod wire;
 
+pub use liveness::herd_time;
+
 mod backoff;
 mod latency;
 mod lru;

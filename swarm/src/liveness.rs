@@ -8,6 +8,7 @@
 //! The timeout follows the measured answers, as QUIC's does (RFC 9002, 6.2), and this node's own
 //! delay in being scheduled, as in Lifeguard (arXiv:1707.00788). Probes become rarer as it grows.
 
+mod herd;
 mod own_stall;
 mod timeout;
 mod unresponsive;
@@ -17,6 +18,8 @@ use std::time::{Duration, Instant};
 
 use darter_tracker::NodeId;
 
+pub(crate) use self::herd::HerdLateness;
+pub use self::herd::herd_time;
 pub(crate) use self::own_stall::OwnStallDetector;
 pub(crate) use self::timeout::{AdaptiveTimeout, TIMEOUT_MIN};
 pub(crate) use self::unresponsive::UnresponsiveMembers;
@@ -27,28 +30,15 @@ use crate::times;
 /// to this many timeouts, which on an idle network still finds a dead member within two seconds.
 const PROBE_INTERVAL_TIMEOUTS_MAX: u32 = 6;
 
-/// In a rollout, all members may dial and call one home at once. So a home, and any member without
-/// a connection, gets this much longer for each member beyond the first few.
-const HERD_TIME_PER_MEMBER: Duration = Duration::from_millis(8);
-const HERD_SIZE_MIN: usize = 20;
-const HERD_TIME_MAX: Duration = Duration::from_millis(1500);
-
 /// The round trips that a request may need: a handshake, the request, and one loss.
 const ROUND_TRIPS_PER_REQUEST: u32 = 4;
-
-/// How many times as late as this node a member may be. A member that all others call needs that
-/// many more turns on a CPU that is short.
-pub(crate) fn herd_factor(member_count: usize) -> u32 {
-    const MEMBERS_PER_TURN: usize = 24;
-    const FACTOR_MAX: usize = 8;
-    (member_count / MEMBERS_PER_TURN).clamp(1, FACTOR_MAX) as u32
-}
 
 /// The members that this node waits for, or has waited for lately.
 #[derive(Debug, Default)]
 pub(crate) struct Liveness {
     members: BTreeMap<NodeId, WatchedMember>,
     own_lag: AdaptiveTimeout,
+    herd_lateness: HerdLateness,
     /// The least timeout of any member, as of the last pulse.
     common_timeout: Duration,
 }
@@ -95,9 +85,11 @@ impl Liveness {
         node_view: &dyn NodeView,
         now: Instant,
     ) -> Findings {
+        let lag = self
+            .herd_lateness
+            .estimate(lateness, node_view.member_count());
         // A packet waits for the scheduler of each of the two nodes.
-        let lag = lateness * 2 * herd_factor(node_view.member_count());
-        self.own_lag.record_delay(lag, now);
+        self.own_lag.record_delay(lag * 2, now);
         for member in awaited {
             self.members
                 .entry(*member)
@@ -117,15 +109,14 @@ impl Liveness {
         });
         self.common_timeout = self.own_lag.at(now).max(self.timeout_of_many(now));
 
-        let herd_time = (HERD_TIME_PER_MEMBER
-            * node_view.member_count().saturating_sub(HERD_SIZE_MIN) as u32)
-            .min(HERD_TIME_MAX);
+        let herd_time = herd_time(node_view.member_count());
         for (id, member) in &mut self.members {
             if !member.is_awaited {
                 continue;
             }
             // Only an answer can show that a slow member has recovered.
             let mut timeout = member.timeout.at(member.heard_at).max(self.common_timeout);
+            // A member without a connection may be a home of others.
             if member.packet_count == 0 || homes.contains(id) {
                 timeout += herd_time;
             }

@@ -44,7 +44,6 @@ use rand::SeedableRng;
 use rand::rngs::StdRng;
 
 use crate::identity::{ClusterKeys, NodeKey, SignedEvent};
-use crate::liveness::herd_factor;
 use crate::times;
 
 mod compare;
@@ -346,9 +345,9 @@ impl Membership {
     pub fn handle_timer(&mut self, now: Instant) {
         if let Some(deadline) = self.timers.next_deadline().filter(|at| *at < now) {
             let lateness = now - deadline;
-            let herd_factor = herd_factor(self.foca.num_members() + 1);
+            let member_count = self.foca.num_members() + 1;
             self.local_health
-                .record_lateness(lateness * herd_factor, now);
+                .record_lateness(lateness, member_count, now);
             // The time in which this member did not run counts against nobody.
             if lateness > times::PULSE {
                 self.timers.postpone_all(lateness);

@@ -148,7 +148,7 @@ impl Tuning {
         urgent_retry_delay: times::BACKOFF,
         unshared_piece_wait_max: times::PULSE,
         runs_per_node: 2,
-        run_batch_time: Duration::from_millis(50),
+        run_batch_time: Duration::from_millis(25),
         reader_priority_delay: times::PULSE,
         announce_delay: Duration::from_millis(5),
         uploads: 4,
@@ -156,7 +156,7 @@ impl Tuning {
         first_piece_uploads: 2,
         downloads: 5,
         extra_in_flight_max: 12,
-        batch_time: Duration::from_millis(50),
+        batch_time: Duration::from_millis(30),
     };
 
     /// Disables one of the [`RULES`].

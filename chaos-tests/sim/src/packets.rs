@@ -14,7 +14,7 @@ use super::world::SimWorld;
 const ACK_DELAY: Nanos = 25 * MILLISECOND;
 
 /// A connection without packets for this long gets a keepalive.
-const PING_AFTER: Nanos = 10 * SECOND;
+const PING_AFTER: Nanos = 20 * SECOND;
 
 /// A connection on which nothing has arrived for this long is dead.
 pub(crate) const IDLE: Nanos = 30 * SECOND;

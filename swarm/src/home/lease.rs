@@ -65,6 +65,8 @@ struct ActiveLease {
     granted_at: Instant,
     /// The number of pieces that the fetcher has reported.
     delivered_piece_count: u32,
+    /// The number of pieces from which the run's rate counts against other fetchers.
+    rival_piece_count: u32,
     /// When the fetcher last reported progress.
     renewed_at: Instant,
     /// When the fetcher last completed a piece of the run. Until its first piece, this is
@@ -265,6 +267,7 @@ impl Leases {
                 outstanding,
                 granted_at: now,
                 delivered_piece_count: 0,
+                rival_piece_count: rivalry::rival_piece_count(pieces, blob_piece_count),
                 renewed_at: now,
                 last_piece_at: now,
                 first_piece_at: None,

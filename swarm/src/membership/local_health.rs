@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use foca::{Message, ProbeNumber};
 
 use super::identity::SwimIdentity;
-use crate::liveness::{AdaptiveTimeout, TIMEOUT_MIN};
+use crate::liveness::{AdaptiveTimeout, HerdLateness, TIMEOUT_MIN};
 
 /// Lifeguard's limit.
 const MULTIPLIER_MAX: f64 = 8.0;
@@ -22,6 +22,7 @@ const PINGS_MAX: usize = 8;
 #[derive(Default)]
 pub(super) struct LocalHealth {
     timeout: AdaptiveTimeout,
+    herd_lateness: HerdLateness,
     pings: VecDeque<(ProbeNumber, Instant)>,
 }
 
@@ -32,8 +33,14 @@ impl LocalHealth {
         delay.mul_f64(multiplier.min(MULTIPLIER_MAX))
     }
 
-    pub(super) fn record_lateness(&mut self, lateness: Duration, now: Instant) {
-        self.timeout.record_delay(lateness, now);
+    pub(super) fn record_lateness(
+        &mut self,
+        lateness: Duration,
+        member_count: usize,
+        now: Instant,
+    ) {
+        let delay = self.herd_lateness.estimate(lateness, member_count);
+        self.timeout.record_delay(delay, now);
     }
 
     pub(super) fn record_sent(&mut self, message: &Message<SwimIdentity>, now: Instant) {

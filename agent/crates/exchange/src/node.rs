@@ -26,8 +26,8 @@ use darter_swarm::membership::MembershipEvent;
 use darter_swarm::node::{
     Node, NodeMessage, NodeOutput, NodeView as _, Reachability, SearchProgress,
 };
-use darter_swarm::times;
 use darter_swarm::tuning::Tuning;
+use darter_swarm::{herd_time, times};
 use darter_tracker::{EventBody, NodeId, ServiceDownRequest, TaskId, Tracker};
 use darter_transport::{Load, Transport};
 use futures_util::stream::{BoxStream, SelectAll};
@@ -355,7 +355,7 @@ impl<'a, T: Tracker + 'static> NodeLoop<'a, T> {
     fn tell_transport_of_load(&self) {
         if let Some((_, transport)) = &self.node_view.gossip_and_transport {
             transport.set_load(Load {
-                member_count: self.node_view.member_count(),
+                herd_time: herd_time(self.node_view.member_count()),
                 slack: self.node.slack(),
             });
         }

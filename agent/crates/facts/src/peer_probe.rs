@@ -6,7 +6,9 @@
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use darter_common::clock::WallTime;
 use darter_common::single_flight::SingleFlight;
+use darter_exchange::gossip::Member;
 use darter_exchange::questions::{Answerers, MemberClient, Question};
 use futures_util::StreamExt as _;
 use futures_util::future::BoxFuture;
@@ -16,6 +18,9 @@ use tokio::time::timeout;
 
 /// The most members that are asked. One is not enough: that member may be rate-limited too.
 const ASKED_MAX: usize = 5;
+
+/// After this time other members are asked, in case these share a fault.
+const TERM: Duration = Duration::from_secs(60);
 
 /// How long this node waits for the members' replies, and for its own probe on a member's behalf.
 const TIMEOUT: Duration = Duration::from_secs(15);
@@ -72,25 +77,30 @@ impl PeerProbes {
     /// cluster cannot ask, and returns `true`. The outage then stays unconfirmed, so that
     /// `when_registry_down: allow`, which serves clients without a grant, does not apply.
     pub async fn is_up_for_any_member(&self, request: &ProbeRequest) -> bool {
-        // All nodes ask the same members, whose probes then serve them all. Otherwise a rollout
-        // would multiply its requests to an upstream that is already slow.
-        let members = self.members.ranked_as_home_of(&request.server);
-        let replies: FuturesUnordered<_> = members
-            .into_iter()
-            .flatten()
-            .take(ASKED_MAX)
+        let replies: FuturesUnordered<_> = self
+            .members_to_ask(request)
             .map(|member| self.members.ask(member, request))
             .collect();
         let is_up = replies.any(|reply| async move { matches!(reply, Ok(Some(true))) });
         is_up.await || self.has_left()
     }
 
+    /// All nodes ask the same members for a while, whose probes then serve them all. Otherwise a
+    /// rollout would multiply its requests to an upstream that is already slow.
+    fn members_to_ask(&self, request: &ProbeRequest) -> impl Iterator<Item = Member> + use<> {
+        let term = WallTime::now().since(WallTime::default()).as_secs() / TERM.as_secs();
+        let mut members = self.members.others();
+        members.sort_by_cached_key(|member| {
+            let key = format!("{} {term} {}", request.server, member.id);
+            *blake3::hash(key.as_bytes()).as_bytes()
+        });
+        members.into_iter().take(ASKED_MAX)
+    }
+
     /// Returns the number of other members.
     #[must_use]
     pub fn peer_count(&self) -> usize {
-        self.members
-            .roster()
-            .map_or(0, |roster| roster.other_members.len())
+        self.members.peer_count()
     }
 
     /// Returns whether this agent is stopping, and can no longer ask any member.

@@ -5,30 +5,15 @@ use std::time::Duration;
 use darter_exchange::questions::{IfAbandoned, Question};
 use serde::{Deserialize, Serialize};
 
-use crate::fact::{DatedCredentialsKey, FactReply, FactRequest, Scope, SentFacts, Subject};
+use crate::fact::{DatedCredentialsKey, FactReply, FactRequest, Scope, SentFacts};
 use crate::filter::FactFilter;
 
 /// Its timeout depends on its purpose.
 impl Question for FactRequest {
     const NAME: &str = "exchange facts";
-    type Answer = FactReply;
-}
-
-/// Has a home replicate changed facts.
-#[derive(Serialize, Deserialize)]
-pub struct PublishFacts {
-    pub(crate) scope: Scope,
-    pub(crate) facts: SentFacts,
-    /// The subjects whose new fact invalidates what the sender knew.
-    pub(crate) invalidating: Vec<Subject>,
-}
-
-/// The sender limits the whole exchange.
-impl Question for PublishFacts {
-    const NAME: &str = "publish facts";
     const OPEN_TIMEOUT: Duration = Duration::MAX;
     const SILENCE_TIMEOUT: Duration = Duration::MAX;
-    type Answer = ();
+    type Answer = FactReply;
 }
 
 /// Asks for a series with all of a member's facts that pass the filter.

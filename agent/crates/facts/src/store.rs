@@ -32,18 +32,20 @@ use darter_exchange::questions::{Answerers, MemberClient};
 use darter_store::SavedFile;
 use darter_swarm::tags::ManifestInfo;
 use darter_tracker::Digest;
+use futures_util::StreamExt as _;
 use futures_util::future::join_all;
+use futures_util::stream::FuturesUnordered;
 use tokio::sync::{Notify, broadcast, mpsc};
 use tokio::time::{sleep, timeout};
 
-use self::exchange::{FactExchange, MESSAGE_FACTS_MAX};
+use self::exchange::{FactExchange, MESSAGE_FACTS_MAX, REPLY_TIMEOUT};
 pub use self::keys::KeysOutlastingRotation;
 use self::publish::FactChange;
 use self::table::FactTable;
 pub use self::table::ScopedFacts;
 use crate::access::{AccessRequest, FactLookup};
 use crate::fact::{Fact, FactRequest, FactValue, Grantee, Scope, Subject};
-use crate::questions::{LearnKeys, PublishFacts, SelectFacts};
+use crate::questions::{LearnKeys, SelectFacts};
 use crate::saved;
 
 /// The file in which a node saves its facts.
@@ -65,6 +67,10 @@ const EXPIRY_INTERVAL: Duration = Duration::from_secs(3600);
 /// How often the node removes lasting grants for images that it does not have. It removes only
 /// those that are older than `table::ABSENT_IMAGE_TTL`.
 const ABSENT_IMAGES_INTERVAL: Duration = Duration::from_secs(24 * 3600);
+
+/// The most scopes whose changes are published at one time. To *publish* a fact is to replicate it
+/// to other members. Those for a frozen home take until gossip has removed it.
+const CONCURRENT_PUBLICATIONS_MAX: usize = 128;
 
 /// The most messages into which one [`FactStore::fetch`] splits its subjects. One client needs
 /// several subjects, because its credentials have a different hash under each present or former
@@ -289,10 +295,19 @@ impl FactStore {
         should_publish: bool,
     ) {
         self.forward_to_successor(scope, &subject, &fact, should_publish);
-        if should_publish {
-            self.merge_and_publish(scope, subject, fact, None);
-        } else {
-            self.exchange.merge(scope, [(subject, fact)]);
+        let before = self.get(scope, &subject);
+        self.exchange.merge(scope, [(subject.clone(), fact)]);
+        let after = self.get(scope, &subject);
+        let is_in_cluster = || self.exchange.members.roster().is_some();
+        if should_publish && !after.is_empty() && subject.is_replicated() && is_in_cluster() {
+            let mut unpublished = lock(&self.unpublished);
+            let changes = unpublished.entry(scope.clone()).or_default();
+            let change = changes.entry(subject).or_insert(FactChange {
+                before,
+                after: Fact::default(),
+            });
+            change.after.merge(after);
+            self.has_unpublished.notify_one();
         }
     }
 
@@ -307,7 +322,7 @@ impl FactStore {
         let local_facts = self.exchange.local_facts(scope, subjects);
         let previous_facts = self
             .exchange
-            .store_and_get_previous(member, scope, &local_facts)
+            .store_and_get_previous(member, scope, &local_facts, REPLY_TIMEOUT)
             .await;
         self.exchange
             .merge(scope, previous_facts.unwrap_or_default());
@@ -337,15 +352,32 @@ impl FactStore {
         answerers.register(self, |store, sender, request: FactRequest| async move {
             store.exchange.serve(sender, request).await
         });
-        answerers.register(self, |store, sender, request: PublishFacts| async move {
-            store.serve_publication(sender, request).await;
-        });
         answerers.register(self, |store, _, LearnKeys(keys)| async move {
             store.keys().learn(keys);
         });
         answerers.register_series(self, |store, SelectFacts(filter), answers| async move {
             answers.send_all(store.select_to_send(&filter)).await;
         });
+    }
+
+    /// Replicates changed facts to the other members. Never returns.
+    pub async fn run_publish_loop(&self) {
+        let mut publications = FuturesUnordered::new();
+        loop {
+            while publications.len() < CONCURRENT_PUBLICATIONS_MAX
+                && let Some((scope, changes)) = self.take_unpublished()
+            {
+                publications.push(self.exchange.publish(scope, changes));
+            }
+            tokio::select! {
+                () = self.has_unpublished.notified() => {}
+                Some(()) = publications.next() => {}
+            }
+        }
+    }
+
+    fn take_unpublished(&self) -> Option<(Scope, BTreeMap<Subject, FactChange>)> {
+        lock(&self.unpublished).pop_first()
     }
 
     /// Removes the grants older than `table::ABSENT_IMAGE_TTL` for images that this node lacks, and

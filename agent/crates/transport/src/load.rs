@@ -3,11 +3,19 @@
 
 use std::time::Duration;
 
-/// The circumstances with which the transport's timeouts grow.
+/// The times by which timeouts grow. Both are zero in a small, idle cluster.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Load {
-    /// The size of the cluster. All members may dial one peer at once.
-    pub member_count: usize,
-    /// How much longer than on an idle cluster a peer may take to respond.
+    /// How long a peer may need if all members contact it at once.
+    pub herd_time: Duration,
+    /// How much longer than on an idle cluster any peer may take to respond.
     pub slack: Duration,
+}
+
+impl Load {
+    /// The extra time for a peer that all members may be contacting.
+    #[must_use]
+    pub fn allowance(self) -> Duration {
+        self.herd_time + self.slack
+    }
 }

@@ -26,6 +26,7 @@ use crate::weak_socket::WeakSocket;
 pub(super) struct Timing {
     /// The timeout of a TCP handshake. Pieces use QUIC meanwhile.
     pub(super) handshake_timeout: Duration,
+    /// It is longer, because a QUIC dial has nothing to fall back to.
     pub(super) quic_handshake_timeout: Duration,
     /// A connection on which nothing has arrived for this long is dead. Callers find silent members
     /// far sooner. A short timeout would only make starved agents repeat their handshakes, and idle

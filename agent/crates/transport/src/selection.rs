@@ -41,21 +41,17 @@ pub(super) enum TrafficClass {
 /// worthwhile, because a piece over QUIC costs three times the CPU time.
 pub(super) const TCP_DIAL_WAIT: Duration = Duration::from_millis(200);
 
-/// The time that a starved agent may need for one handshake.
-const HEAD_START_PER_MEMBER: Duration = Duration::from_millis(20);
-
 /// Returns how long a QUIC dial tries only UDP before it also tries a TCP tunnel.
 ///
-/// In a small cluster, the head start leaves time for a handshake through the tunnel before the peer
-/// counts as silent. In a large one, all members may be dialling the peer, which a second handshake
-/// from each would overload. If the last successful dial, to any peer, needed a tunnel, the head
-/// start is short. It is still enough for UDP to be chosen again once UDP works.
+/// The normal head start leaves time for a handshake through the tunnel before the peer counts as
+/// silent. If the last successful dial, to any peer, needed a tunnel, the head start is short. It
+/// is still enough for UDP to be chosen again once UDP works.
 pub(super) fn udp_head_start(last_dial_was_tunnelled: bool, load: Load) -> Duration {
     if last_dial_was_tunnelled {
-        return Duration::from_millis(10);
+        Duration::from_millis(10)
+    } else {
+        times::SILENCE / 2 + load.allowance()
     }
-    let herd_time = HEAD_START_PER_MEMBER.saturating_mul(load.member_count as u32);
-    herd_time.clamp(times::SILENCE / 2, times::TIMEOUT) + load.slack
 }
 
 /// Returns the timeout for the first bytes on a TCP stream that this agent opened. If it expires,

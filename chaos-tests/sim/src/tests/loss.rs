@@ -149,7 +149,7 @@ fn three_freeze_for_twenty_seconds() {
         frozen
     };
     // At worst all three are fetchers, and the first three homes.
-    play(0, scene).check("three frozen", [1.06, 1.15, 1.25], ONE_SECOND);
+    play(0, scene).check("three frozen", [1.05, 1.125, 1.25], ONE_SECOND);
 }
 
 #[test]

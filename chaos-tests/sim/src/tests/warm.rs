@@ -25,7 +25,7 @@ fn a_single_holder_uploads_little_more_than_one_copy() {
     for seed in 0..5 {
         let (uploads, last) = pull(8, 1, seed);
         assert!(
-            uploads[0] <= 1.12 && last <= Duration::from_millis(350),
+            uploads[0] <= 1.12 && last <= Duration::from_millis(300),
             "seed {seed}: {uploads:?} copies, {last:?}"
         );
     }

@@ -75,7 +75,7 @@ fn losing_a_zone_fails_no_pull_in_the_others() {
             "{report:?}"
         );
         // Imports that were under way from the lost zone are repeated.
-        assert!(report.zone_copies <= 1.25, "{report:?}");
+        assert!(report.zone_copies <= 1.15, "{report:?}");
     }
 }
 

@@ -13,15 +13,25 @@ use crate::times;
 /// Connections that share a bottleneck differ by less than this factor.
 const OVERTAKING_FACTOR: f64 = 8.0;
 
-/// A single piece may have come out of a buffer.
+/// The first piece of a longer run may have come out of a buffer.
 const RIVAL_PIECES_MIN: u32 = 2;
+
+/// Returns how many pieces `run` must deliver before its rate counts. The runs of a small blob have
+/// one piece each. The blob's last piece may be tiny.
+pub(super) fn rival_piece_count(run: PieceRange, blob_piece_count: u32) -> u32 {
+    if run.count == 1 && run.end() < blob_piece_count {
+        1
+    } else {
+        RIVAL_PIECES_MIN
+    }
+}
 
 impl ActiveLease {
     /// The pieces per second of the whole run so far. Its peak would mislead, because the first run
     /// of a task has the upstream to itself for a moment.
     fn average_rate(&self, now: Instant) -> Option<f64> {
         let is_measurable = !self.run_predates_lease
-            && self.delivered_piece_count >= RIVAL_PIECES_MIN
+            && self.delivered_piece_count >= self.rival_piece_count
             && self.granted_at < now;
         is_measurable
             .then(|| f64::from(self.delivered_piece_count) / (now - self.granted_at).as_secs_f64())
@@ -149,6 +159,21 @@ mod tests {
             }
             leases.record_piece(PieceIndex(13), second, at(1000));
             assert_eq!(leases.end_overtaken(at(2000)), expected);
+        }
+    }
+
+    #[test]
+    fn a_run_of_one_piece_is_a_rival_unless_that_is_the_blobs_last() {
+        let [fast, slow] = [1, 2].map(|byte| NodeId::from_bytes([byte; 16]));
+        for (fast_piece, expected) in [(1, vec![(slow, fast)]), (7, vec![])] {
+            let start = Instant::now();
+            let mut leases = Leases::new(Tuning::DEFAULT);
+            for (id, fetcher, piece) in [(1, fast, fast_piece), (2, slow, 0)] {
+                let run = crate::batch::single(PieceIndex(piece));
+                leases.grant(LeaseId(id), fetcher, run, 8, start);
+            }
+            leases.record_piece(PieceIndex(fast_piece), fast, start + times::PULSE);
+            assert_eq!(leases.end_overtaken(start + 2 * times::GONE), expected);
         }
     }
 }

@@ -1,6 +1,7 @@
 //! Asks one member or all of them, and knows who the members are.
 
 use std::marker::PhantomData;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -11,7 +12,7 @@ use darter_transport::{NetError, Peer, PeerStream, Transport};
 use futures_util::StreamExt as _;
 use tokio::sync::watch;
 use tokio::time::error::Elapsed;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, timeout};
 
 use super::question::Question;
 use crate::gossip::{Member, Roster};
@@ -63,11 +64,34 @@ impl MemberClient {
             .map(|(_, roster)| roster.borrow().clone())
     }
 
-    /// Returns how much longer than on an idle cluster a member may take to respond.
-    pub fn slack(&self) -> Duration {
-        self.transport_and_roster
-            .as_ref()
-            .map_or(Duration::ZERO, |(transport, _)| transport.load().slack)
+    /// Returns the number of other members.
+    pub fn peer_count(&self) -> usize {
+        self.roster().map_or(0, |roster| roster.other_members.len())
+    }
+
+    /// Waits for `work` on a member for `idle_wait`, and longer while the cluster is overloaded.
+    ///
+    /// # Errors
+    /// If the time is up.
+    pub async fn timeout_under_load<T>(
+        &self,
+        idle_wait: Duration,
+        work: impl Future<Output = T>,
+    ) -> Result<T, Elapsed> {
+        let wait = || {
+            let transport = self.transport_and_roster.as_ref();
+            let load = transport.map(|(transport, _)| transport.load());
+            idle_wait.saturating_add(load.unwrap_or_default().allowance())
+        };
+        let started_at = Instant::now();
+        let mut work = pin!(work);
+        loop {
+            let result = timeout(wait().saturating_sub(started_at.elapsed()), &mut work).await;
+            // The overload often shows only during the wait.
+            if result.is_ok() || started_at.elapsed() >= wait() {
+                return result;
+            }
+        }
     }
 
     /// Returns all members but this node.
@@ -167,13 +191,13 @@ impl MemberClient {
     }
 
     /// Runs `ask` for all other members under one deadline, and returns the results that have
-    /// arrived after `wait_max`.
+    /// arrived after `wait_max`, or later under load.
     pub async fn query_all<T, F>(&self, wait_max: Duration, ask: impl Fn(Member) -> F) -> Vec<T>
     where
         F: Future<Output = Option<T>>,
     {
-        let results =
-            ask_concurrently(self.others().into_iter().map(ask)).take_until(sleep(wait_max));
+        let deadline = self.timeout_under_load(wait_max, std::future::pending::<()>());
+        let results = ask_concurrently(self.others().into_iter().map(ask)).take_until(deadline);
         let results: Vec<_> = results.collect().await;
         results.into_iter().flatten().collect()
     }
@@ -187,7 +211,9 @@ impl MemberClient {
             id: member.id,
             addr: member.peer_address,
         };
-        Ok(timeout(wait_max, transport.open(peer)).await??)
+        Ok(self
+            .timeout_under_load(wait_max, transport.open(peer))
+            .await??)
     }
 }
 

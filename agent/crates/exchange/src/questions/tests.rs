@@ -9,7 +9,7 @@ use std::time::Duration;
 use darter_swarm::identity::{ClusterKeys, NodeKey};
 use darter_swarm::wire::OpeningFrame;
 use darter_tracker::{NodeId, Role};
-use darter_transport::{Transport, TransportMode};
+use darter_transport::{Load, Transport, TransportMode};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::time::sleep;
@@ -128,6 +128,25 @@ async fn a_question_gets_one_answer_a_series_or_none() {
             assert_eq!(series.next().await.unwrap(), Some(expected));
         }
         assert_eq!(series.next().await.unwrap(), None);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_wait_grows_with_an_overload_that_begins_during_it() {
+    let second = Duration::from_secs(1);
+    for (slack, is_in_time) in [(second, false), (3 * second, true)] {
+        let (transport, me) = member(1, TransportMode::Quic);
+        let other_members = BTreeMap::new();
+        let roster = watch::channel(Arc::new(Roster { me, other_members })).1;
+        let client = MemberClient::new(Some((transport.clone(), roster)));
+        let work = async {
+            sleep(second).await;
+            let herd_time = Duration::ZERO;
+            transport.set_load(Load { herd_time, slack });
+            sleep(3 * second).await;
+        };
+        let result = client.timeout_under_load(2 * second, work).await;
+        assert_eq!(result.is_ok(), is_in_time, "{slack:?}");
     }
 }
 

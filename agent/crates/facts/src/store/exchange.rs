@@ -38,13 +38,10 @@ pub(super) const MESSAGE_FACTS_MAX: usize = 32;
 const HOME_COUNT: usize = 2;
 
 /// How long a member has to reply.
-const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
+pub(super) const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How long a home has for a survey, which may have to wait for an earlier survey.
 const SURVEY_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// The most members that are asked for a survey, one after the other.
-const SURVEY_ATTEMPTS_MAX: usize = 3;
 
 /// How long a survey's result is reused while the members stay the same. Reuse is safe: a fact that
 /// invalidates the result reaches the home without a survey, because it goes to all members.
@@ -169,21 +166,16 @@ impl FactExchange {
         // No member stores a fact with more text than `TEXT_BYTES_MAX`, so an overlong subject is
         // not worth asking about.
         subjects.retain(|subject| text_bytes(scope, subject, &Fact::default()) <= TEXT_BYTES_MAX);
-        let mut asked = BTreeSet::new();
-        while let Some(home) = self.next_home(scope, &mut asked) {
-            // In an outage, all nodes fetch at once. If each then surveyed the cluster itself, busy
-            // homes would cost a connection between every two members.
-            if asked.len() > SURVEY_ATTEMPTS_MAX {
-                return;
-            }
+        if let Some(Some(home)) = self.homes(scope).first() {
             let local_facts = self.local_facts(scope, subjects.clone());
-            let reply = self.send(home, FactPurpose::Survey, scope, &local_facts);
-            if let Ok(Some(facts)) = timeout(SURVEY_TIMEOUT, reply).await {
+            let reply = self.send(*home, FactPurpose::Survey, scope, &local_facts);
+            if let Ok(Some(facts)) = self.members.timeout_under_load(SURVEY_TIMEOUT, reply).await {
                 self.protect_from_eviction(scope, &subjects);
                 self.merge(scope, facts);
                 return;
             }
         }
+        // This node is the home, or the home has not replied.
         self.survey(scope, &subjects).await;
     }
 
@@ -202,8 +194,7 @@ impl FactExchange {
             }
             self.merge(scope, facts);
         };
-        let homes = self.ranked(scope).into_iter().take(HOME_COUNT);
-        join_all(homes.flatten().map(compare)).await;
+        join_all(self.homes(scope).into_iter().flatten().map(compare)).await;
     }
 
     /// Has a member store facts. Returns the facts that the member had before.
@@ -212,11 +203,12 @@ impl FactExchange {
         member: Member,
         scope: &Scope,
         facts: &[(Subject, Fact)],
+        wait: Duration,
     ) -> Option<Facts> {
         let mut previous = Vec::new();
         for facts in facts.chunks(MESSAGE_FACTS_MAX) {
             let reply = self.send(member, FactPurpose::Store, scope, facts);
-            previous.extend(timeout(REPLY_TIMEOUT, reply).await.ok()??);
+            previous.extend(self.members.timeout_under_load(wait, reply).await.ok()??);
         }
         Some(previous)
     }
@@ -275,7 +267,7 @@ impl FactExchange {
     /// clock is behind or the request was delayed. Only a round trip to the sender tells which. If
     /// the round trip fails, the times are chosen so that they grant no extra access: no value is
     /// made newer, and no withdrawal older.
-    pub(super) async fn convert_to_local_time(
+    async fn convert_to_local_time(
         &self,
         sender: NodeId,
         scope: &Scope,
@@ -382,26 +374,20 @@ impl FactExchange {
             purpose,
             scope: scope.clone(),
             facts: SentFacts::new(facts.to_vec(), WallTime::now()),
-            known_peer_count: self
-                .members
-                .roster()
-                .map_or(0, |roster| roster.other_members.len()),
+            known_peer_count: self.members.peer_count(),
         };
         let reply = self.members.ask_with(member, request).await.ok()?;
         let offset = reply.facts.sender_clock_offset(asked_at, WallTime::now());
         Some((reply.facts, offset))
     }
 
-    /// Returns the members in their order as the scope's homes. `None` is this node.
-    pub(super) fn ranked(&self, scope: &Scope) -> Vec<Option<Member>> {
+    /// Returns the scope's homes in rank order. `None` is this node.
+    pub(super) fn homes(&self, scope: &Scope) -> Vec<Option<Member>> {
         let name = format!("{} {}", scope.server, scope.repository);
-        self.members.ranked_as_home_of(&name)
-    }
-
-    /// Adds the best home that is not in `asked` to it, and returns that home unless it is this
-    /// node.
-    pub(super) fn next_home(&self, scope: &Scope, asked: &mut BTreeSet<NodeId>) -> Option<Member> {
-        let mut above_this_node = self.ranked(scope).into_iter().map_while(|member| member);
-        above_this_node.find(|member| asked.insert(member.id))
+        self.members
+            .ranked_as_home_of(&name)
+            .into_iter()
+            .take(HOME_COUNT)
+            .collect()
     }
 }

@@ -1,167 +1,95 @@
 //! Replicates changed facts (see `Subject::is_replicated`).
 //!
-//! A node sends its changes to the scope's first home. That home copies them to the second, and
-//! tells all members of those that invalidate an earlier fact. In a rollout, every node learns of
-//! the same change, so only the home can tell the cluster once.
+//! The scope's two homes get each change, and all members get one that invalidates an earlier
+//! fact. In a rollout, every node learns of the same change, and only one should tell the cluster.
+//! That is the node which reaches the first home first, since only it finds a difference there.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use darter_common::clock::WallTime;
-use darter_common::lock::lock;
 use darter_exchange::gossip::Member;
-use darter_tracker::NodeId;
-use futures_util::StreamExt as _;
-use futures_util::stream::FuturesUnordered;
-use tokio::time::timeout;
+use futures_util::FutureExt as _;
+use tokio::time::{Instant, timeout_at};
 
-use super::FactStore;
-use super::exchange::MESSAGE_FACTS_MAX;
-use crate::fact::{Fact, Facts, Grantee, Scope, SentFacts, Subject};
-use crate::questions::PublishFacts;
+use super::exchange::{FactExchange, MESSAGE_FACTS_MAX, REPLY_TIMEOUT};
+use crate::fact::{Fact, Facts, Grantee, Scope, Subject};
 
-/// The most scopes whose changes are published at one time.
-const CONCURRENT_PUBLICATIONS_MAX: usize = 32;
+/// A home gets this much longer for each member. If busy homes counted as dead, every node would
+/// connect to every other.
+const HOME_WAIT_PER_MEMBER: Duration = Duration::from_millis(50);
+const HOME_WAIT_MAX: Duration = Duration::from_secs(20);
 
-/// How long each home in turn has to take the changes. A dead home should be left soon, but busy
-/// ones must not make every node tell the cluster itself.
-const HOME_TIMEOUTS: [Duration; 4] = [
-    Duration::from_secs(2),
-    Duration::from_secs(4),
-    Duration::from_secs(8),
-    Duration::from_secs(16),
-];
-
-/// An unpublished change. It has its own copy of the fact, which the table may evict meanwhile.
-#[derive(Default)]
+/// A change that has not been sent to the homes yet. It has its own copy of the fact, which the
+/// table may evict meanwhile.
 pub(super) struct FactChange {
-    fact: Fact,
-    is_invalidating: bool,
+    pub(super) before: Fact,
+    pub(super) after: Fact,
 }
 
-impl FactStore {
-    /// Replicates changed facts to the other members. Never returns.
-    pub async fn run_publish_loop(&self) {
-        let mut publications = FuturesUnordered::new();
-        loop {
-            while publications.len() < CONCURRENT_PUBLICATIONS_MAX
-                && let Some((scope, changes)) = self.take_unpublished()
-            {
-                publications.push(self.publish(scope, changes));
-            }
-            tokio::select! {
-                () = self.has_unpublished.notified() => {}
-                Some(()) = publications.next() => {}
-            }
-        }
-    }
+type Changes = BTreeMap<Subject, FactChange>;
 
-    fn take_unpublished(&self) -> Option<(Scope, BTreeMap<Subject, FactChange>)> {
-        lock(&self.unpublished).pop_first()
-    }
-
-    /// Merges a fact and queues it for publication. `is_invalidating_for_sender` is the verdict of
-    /// the member that has sent it, which counts only if this node knew nothing of the subject.
-    pub(super) fn merge_and_publish(
-        &self,
-        scope: &Scope,
-        subject: Subject,
-        fact: Fact,
-        is_invalidating_for_sender: Option<bool>,
-    ) {
-        let before = self.get(scope, &subject);
-        self.exchange.merge(scope, [(subject.clone(), fact)]);
-        let after = self.get(scope, &subject);
-        if after.is_empty() || !subject.is_replicated() || self.exchange.members.roster().is_none()
-        {
+impl FactExchange {
+    pub(super) async fn publish(&self, scope: Scope, changes: Changes) {
+        let [first_home, second_home] = self.homes(&scope)[..] else {
             return;
-        }
-        let is_invalidating = is_invalidating_for_sender
-            .filter(|_| before.is_empty())
-            .unwrap_or_else(|| invalidates(&subject, &before, &after));
-        let mut unpublished = lock(&self.unpublished);
-        let changes = unpublished.entry(scope.clone()).or_default();
-        let change = changes.entry(subject).or_default();
-        change.fact.merge(after);
-        change.is_invalidating |= is_invalidating;
-        self.has_unpublished.notify_one();
-    }
-
-    /// Takes over the publication of a member's changes. If this node knows a better home, it
-    /// passes them on.
-    pub(super) async fn serve_publication(&self, sender: NodeId, request: PublishFacts) {
-        let scope = &request.scope;
-        let facts = self
-            .exchange
-            .convert_to_local_time(sender, scope, request.facts)
-            .await;
-        for (subject, fact) in facts.into_iter().take(MESSAGE_FACTS_MAX) {
-            let is_invalidating = request.invalidating.contains(&subject);
-            self.merge_and_publish(scope, subject, fact, Some(is_invalidating));
-        }
-    }
-
-    async fn publish(&self, scope: Scope, changes: BTreeMap<Subject, FactChange>) {
-        let mut facts = Facts::new();
-        let mut invalidating = BTreeSet::new();
-        for (subject, change) in changes {
-            if change.is_invalidating {
-                invalidating.insert(subject.clone());
-            }
-            facts.push((subject, change.fact));
-        }
-        let mut asked = BTreeSet::new();
-        for wait_max in HOME_TIMEOUTS {
-            let Some(home) = self.exchange.next_home(&scope, &mut asked) else {
-                break;
-            };
-            let wait_max = wait_max + self.exchange.members.slack();
-            let handed_over = self.hand_over(home, &scope, &facts, &invalidating, wait_max);
-            if handed_over.await.is_some() {
-                return;
-            }
-        }
-        let mut others = self.exchange.ranked(&scope).into_iter().flatten();
-        let second_home = others.find(|member| !asked.contains(&member.id));
-        let copy = async {
-            let exchange = &self.exchange;
-            exchange
-                .store_and_get_previous(second_home?, &scope, &facts)
-                .await
         };
-        let mut for_all = facts.clone();
-        for_all.retain(|(subject, _)| invalidating.contains(subject));
-        let tell_all = async {
-            for facts in for_all.chunks(MESSAGE_FACTS_MAX) {
-                self.exchange.compare_with_all(&scope, facts).await;
-            }
+        let first_reply_due_at = Instant::now() + REPLY_TIMEOUT;
+        let first_reply = self.store_at(first_home, &scope, &changes).shared();
+        let tell_by_first = async {
+            let known = first_reply.clone().await?;
+            self.tell_all_unless_known(&scope, &changes, known).await;
+            Some(())
         };
-        tokio::join!(copy, tell_all);
+        // The second home decides too if the first is late, because that one may be dead.
+        let tell_by_second = async {
+            let known = self.store_at(second_home, &scope, &changes).await?;
+            let first_reply = timeout_at(first_reply_due_at, first_reply.clone()).await;
+            if !matches!(first_reply, Ok(Some(_))) {
+                self.tell_all_unless_known(&scope, &changes, known).await;
+            }
+            Some(())
+        };
+        if let (None, None) = tokio::join!(tell_by_first, tell_by_second) {
+            self.tell_all_unless_known(&scope, &changes, Facts::new())
+                .await;
+        }
     }
 
-    /// Returns `None` unless `home` has taken each message within `wait_max`.
-    async fn hand_over(
+    /// Has a home store the changes, and returns what it knew before. `None` as `home` is this
+    /// node, whose earlier facts are in `changes`.
+    async fn store_at(
         &self,
-        home: Member,
+        home: Option<Member>,
         scope: &Scope,
-        facts: &[(Subject, Fact)],
-        invalidating: &BTreeSet<Subject>,
-        wait_max: Duration,
-    ) -> Option<()> {
-        for facts in facts.chunks(MESSAGE_FACTS_MAX) {
-            let subjects = facts.iter().map(|(subject, _)| subject);
-            let request = || PublishFacts {
-                scope: scope.clone(),
-                facts: SentFacts::new(facts.to_vec(), WallTime::now()),
-                invalidating: subjects
-                    .filter(|subject| invalidating.contains(subject))
-                    .cloned()
-                    .collect(),
-            };
-            let reply = self.exchange.members.ask_with(home, request);
-            timeout(wait_max, reply).await.ok()?.ok()?;
+        changes: &Changes,
+    ) -> Option<Facts> {
+        let Some(home) = home else {
+            return Some(Facts::new());
+        };
+        let facts: Facts = changes
+            .iter()
+            .map(|(subject, change)| (subject.clone(), change.after.clone()))
+            .collect();
+        let herd_wait = HOME_WAIT_PER_MEMBER * self.members.peer_count() as u32;
+        let wait = (REPLY_TIMEOUT + herd_wait).min(HOME_WAIT_MAX);
+        self.store_and_get_previous(home, scope, &facts, wait).await
+    }
+
+    /// Sends all members the changes that invalidate what a home has `known`, or else what this
+    /// node has.
+    async fn tell_all_unless_known(&self, scope: &Scope, changes: &Changes, known: Facts) {
+        let known: BTreeMap<Subject, Fact> = known.into_iter().collect();
+        let mut invalidating = Facts::new();
+        for (subject, change) in changes {
+            let known_to_home = known.get(subject).filter(|fact| !fact.is_empty());
+            let before = known_to_home.unwrap_or(&change.before);
+            if invalidates(subject, before, &change.after) {
+                invalidating.push((subject.clone(), change.after.clone()));
+            }
         }
-        Some(())
+        for facts in invalidating.chunks(MESSAGE_FACTS_MAX) {
+            self.compare_with_all(scope, facts).await;
+        }
     }
 }
 
