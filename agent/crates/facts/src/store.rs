@@ -38,7 +38,7 @@ use futures_util::stream::FuturesUnordered;
 use tokio::sync::{Notify, broadcast, mpsc};
 use tokio::time::{sleep, timeout};
 
-use self::exchange::{FactExchange, MESSAGE_FACTS_MAX, REPLY_TIMEOUT};
+use self::exchange::{FactExchange, MESSAGE_FACTS_MAX};
 pub use self::keys::KeysOutlastingRotation;
 use self::publish::FactChange;
 use self::table::FactTable;
@@ -322,7 +322,7 @@ impl FactStore {
         let local_facts = self.exchange.local_facts(scope, subjects);
         let previous_facts = self
             .exchange
-            .store_and_get_previous(member, scope, &local_facts, REPLY_TIMEOUT)
+            .store_and_get_previous(member, scope, &local_facts)
             .await;
         self.exchange
             .merge(scope, previous_facts.unwrap_or_default());

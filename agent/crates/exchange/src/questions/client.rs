@@ -8,7 +8,7 @@ use std::time::Duration;
 use darter_swarm::rendezvous;
 use darter_swarm::wire::AnswerFrame;
 use darter_tracker::{Digest, TaskId};
-use darter_transport::{NetError, Peer, PeerStream, Transport};
+use darter_transport::{Load, NetError, Peer, PeerStream, Transport};
 use futures_util::StreamExt as _;
 use tokio::sync::watch;
 use tokio::time::error::Elapsed;
@@ -69,6 +69,12 @@ impl MemberClient {
         self.roster().map_or(0, |roster| roster.other_members.len())
     }
 
+    /// Returns the times by which the timeouts for members grow.
+    pub fn load(&self) -> Load {
+        let transport = self.transport_and_roster.as_ref();
+        transport.map_or_else(Load::default, |(transport, _)| transport.load())
+    }
+
     /// Waits for `work` on a member for `idle_wait`, and longer while the cluster is overloaded.
     ///
     /// # Errors
@@ -78,11 +84,7 @@ impl MemberClient {
         idle_wait: Duration,
         work: impl Future<Output = T>,
     ) -> Result<T, Elapsed> {
-        let wait = || {
-            let transport = self.transport_and_roster.as_ref();
-            let load = transport.map(|(transport, _)| transport.load());
-            idle_wait.saturating_add(load.unwrap_or_default().allowance())
-        };
+        let wait = || idle_wait.saturating_add(self.load().allowance());
         let started_at = Instant::now();
         let mut work = pin!(work);
         loop {

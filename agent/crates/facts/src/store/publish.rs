@@ -5,7 +5,6 @@
 //! That is the node which reaches the first home first, since only it finds a difference there.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
 use darter_exchange::gossip::Member;
 use futures_util::FutureExt as _;
@@ -13,11 +12,6 @@ use tokio::time::{Instant, timeout_at};
 
 use super::exchange::{FactExchange, MESSAGE_FACTS_MAX, REPLY_TIMEOUT};
 use crate::fact::{Fact, Facts, Grantee, Scope, Subject};
-
-/// A home gets this much longer for each member. If busy homes counted as dead, every node would
-/// connect to every other.
-const HOME_WAIT_PER_MEMBER: Duration = Duration::from_millis(50);
-const HOME_WAIT_MAX: Duration = Duration::from_secs(20);
 
 /// A change that has not been sent to the homes yet. It has its own copy of the fact, which the
 /// table may evict meanwhile.
@@ -70,9 +64,7 @@ impl FactExchange {
             .iter()
             .map(|(subject, change)| (subject.clone(), change.after.clone()))
             .collect();
-        let herd_wait = HOME_WAIT_PER_MEMBER * self.members.peer_count() as u32;
-        let wait = (REPLY_TIMEOUT + herd_wait).min(HOME_WAIT_MAX);
-        self.store_and_get_previous(home, scope, &facts, wait).await
+        self.store_and_get_previous(home, scope, &facts).await
     }
 
     /// Sends all members the changes that invalidate what a home has `known`, or else what this
