@@ -92,9 +92,7 @@ impl Pull {
                     %home,
                     "peers use a different piece layout, continuing without them"
                 );
-                self.avoids_peers = true;
-                // Without any home, the downloader fetches everything from the upstream.
-                self.downloader.handle_homes(Vec::new(), now);
+                self.leave_homes(now);
             }
             Reply::Registered(response) => {
                 self.should_gossip_progress |= response.advertise;
@@ -114,6 +112,12 @@ impl Pull {
             // a node that resolves an image's tag.
             Reply::Done | Reply::HomeState(_) | Reply::Tag(_) => {}
         }
+    }
+
+    /// Fetches the rest from the upstream, without leases.
+    pub(crate) fn leave_homes(&mut self, now: Instant) {
+        self.avoids_peers = true;
+        self.downloader.handle_homes(Vec::new(), now);
     }
 
     /// Handles a membership change. `homes` lists the members to try as this task's home, best

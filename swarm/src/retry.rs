@@ -24,7 +24,8 @@ pub const HEADERS_DELAY_MAX: Duration = Duration::from_secs(4);
 /// afterwards.
 const HOME_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// A pull gives up after this long without bytes from the upstream or a piece from a peer.
+/// A pull is *stalled* after this long without bytes from the upstream or a piece from a peer. It
+/// then gives up, unless it has waited only for members.
 pub(crate) const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The longest pause that the agent waits out on behalf of a client. If the upstream asks for a
@@ -128,6 +129,8 @@ pub(crate) struct PullState<'a> {
     pub(crate) has_waiting_reader: bool,
     /// Whether a call to a home is unanswered.
     pub(crate) is_waiting_for_home: bool,
+    /// Whether the pull needs a home's lease to fetch from the upstream.
+    pub(crate) needs_lease: bool,
     /// Returns whether a neighbour offers a piece that is wanted and missing.
     pub(crate) is_wanted_piece_offered: &'a dyn Fn() -> bool,
 }
@@ -315,7 +318,9 @@ impl RetryPolicy {
         let is_paused_too_long = self
             .paused_since
             .is_some_and(|since| now >= since + total_pause_max);
-        let is_stalled = stalled_for >= STALL_TIMEOUT && !pull.is_receiving_from_upstream;
+        let is_stalled = stalled_for >= STALL_TIMEOUT
+            && !pull.is_receiving_from_upstream
+            && (self.is_retrying() || !pull.needs_lease);
         // A client that has received nothing would have to wait for more than `PAUSE_WAITED_MAX`,
         // and can still be given the upstream's status instead. The pull then gives up even if
         // peers have delivered some pieces, because the client cannot start without the piece that
@@ -328,6 +333,16 @@ impl RetryPolicy {
         let gives_up =
             fails_with_little_to_lose || is_paused_too_long || is_stalled || faces_long_pause;
         gives_up.then_some(GiveUpReason::Unavailable)
+    }
+
+    /// Returns whether the pull has been stalled for `slack`, although the upstream has not failed
+    /// it. If so, the stall timer restarts.
+    pub(crate) fn take_stall_without_failure(&mut self, slack: Duration, now: Instant) -> bool {
+        let is_stalled = !self.is_retrying() && now >= self.progress_at + STALL_TIMEOUT + slack;
+        if is_stalled {
+            self.progress_at = now;
+        }
+        is_stalled
     }
 
     /// Restarts the stall timer if the pull has gained a piece, or has a good reason not to.
@@ -381,6 +396,7 @@ mod tests {
             is_upstream_preparing: false,
             has_waiting_reader: true,
             is_waiting_for_home: false,
+            needs_lease: true,
             is_wanted_piece_offered: &|| is_offered,
         };
         let mut now = start;
@@ -454,6 +470,7 @@ mod tests {
                 is_upstream_preparing: false,
                 has_waiting_reader: true,
                 is_waiting_for_home,
+                needs_lease: true,
                 is_wanted_piece_offered: &|| false,
             };
             policy.poll_give_up(&pull, start + after).is_some()
@@ -488,6 +505,7 @@ mod tests {
                     is_upstream_preparing: false,
                     has_waiting_reader: true,
                     is_waiting_for_home: false,
+                    needs_lease: true,
                     is_wanted_piece_offered: &|| false,
                 };
                 policy.poll_give_up(&pull, now).is_some()

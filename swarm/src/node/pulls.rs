@@ -188,7 +188,8 @@ impl Node {
         self.with_pull_of(task, now, |pull| update(&mut pull.downloader));
     }
 
-    /// Decides whether the pull of `task` gives up without its blob. Call this regularly.
+    /// Decides whether the pull of `task` gives up without its blob, or on its homes. Call this
+    /// regularly.
     pub fn poll_give_up(
         &mut self,
         task: &TaskId,
@@ -197,7 +198,12 @@ impl Node {
     ) -> Option<GiveUpReason> {
         let index = self.pull_index(task)?;
         let downloader = &mut self.pulls[index].pull.downloader;
-        downloader.poll_give_up(conditions, now)
+        let reason = downloader.poll_give_up(conditions, now);
+        if reason.is_none() && downloader.take_stall_by_members(now) {
+            self.count_fallback(*task, UpstreamFallbackReason::PeersSlow);
+            self.with_pull(index, now, |pull| pull.leave_homes(now));
+        }
+        reason
     }
 
     /// Ends a pull, and informs its neighbours and its home. Peers are then served from the cache.

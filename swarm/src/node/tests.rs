@@ -17,7 +17,7 @@ use darter_tracker::{
 use super::pulls::RANKINGS_MAX;
 use super::upload::{LINGERING_MAX, UNUSED_TURNS_MAX};
 use super::*;
-use crate::retry::{ClientAndNeighbourStatus, ErrorClass};
+use crate::retry::{ClientAndNeighbourStatus, ErrorClass, STALL_TIMEOUT};
 use crate::task::{Action, ReaderId, UpstreamFallbackReason};
 use crate::upload::TURNS_AHEAD;
 use crate::wire::{Call, Offer, Reply};
@@ -389,7 +389,6 @@ fn a_peer_is_not_blamed_while_it_serves_another_pull() {
             has_neighbours_or_exporters: true,
         };
         let mut is_dropped = false;
-        let mut has_ended = false;
         for piece in (0..PIECES - 1).map(PieceIndex) {
             bench.wait(times::GONE, true);
             if is_serving {
@@ -400,13 +399,37 @@ fn a_peer_is_not_blamed_while_it_serves_another_pull() {
             }
             let waiting = &bench.node.pull_of(&task(2)).unwrap().downloader;
             is_dropped |= !waiting.is_offered(PieceIndex(0));
-            has_ended |= bench
-                .node
-                .poll_give_up(&task(2), facts, bench.now)
-                .is_some();
+            bench.node.poll_give_up(&task(2), facts, bench.now);
         }
-        assert_eq!([is_dropped, has_ended], [!is_serving; 2]);
+        let has_left_homes = bench.node.pull_of(&task(2)).is_some_and(Pull::avoids_peers);
+        assert_eq!([is_dropped, has_left_homes], [!is_serving; 2]);
     }
+}
+
+/// The home is alive and answers no call, and the upstream has never been asked.
+#[test]
+fn a_pull_that_members_stall_turns_to_the_upstream() {
+    let mut bench = NodeBench::new(40);
+    bench.begin(1);
+    let began_at = bench.now;
+    let status = ClientAndNeighbourStatus {
+        has_client_received_bytes: false,
+        has_neighbours_or_exporters: false,
+    };
+    let home = bench.homes()[0];
+    let is_run = |output: &NodeOutput| {
+        matches!(
+            output,
+            NodeOutput::UpstreamAction(_, Action::StartRun { .. })
+        )
+    };
+    while !bench.wait(times::BACKOFF, true).iter().any(is_run) {
+        let NodeBench { node, now, .. } = &mut bench;
+        // Otherwise the node would become its own home.
+        node.with_downloader(&task(1), *now, |pull| pull.handle_homes(vec![home], *now));
+        assert_eq!(node.poll_give_up(&task(1), status, *now), None);
+    }
+    assert_eq!(bench.now - began_at, STALL_TIMEOUT + times::BACKOFF);
 }
 
 #[test]

@@ -112,6 +112,8 @@ pub enum Action {
 pub enum UpstreamFallbackReason {
     /// The pull's homes have not answered, so this node is its own.
     HomeSilent,
+    /// The members have stalled the pull.
+    PeersSlow,
     /// No member responds to this node.
     Isolated,
 }

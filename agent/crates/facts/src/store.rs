@@ -11,6 +11,7 @@
 //! secret, `refusals` catches up on those that this node has missed, and `hot_restart` forwards
 //! facts to the agent's successor.
 
+mod busy_home;
 mod collect;
 mod exchange;
 mod hot_restart;

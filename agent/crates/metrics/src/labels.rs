@@ -19,10 +19,9 @@ pub enum PieceOrigin {
 /// The reason for a fallback from the swarm to the upstream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, EncodeLabelValue)]
 pub enum FallbackReason {
-    /// A client had waited at least 500 ms for a piece that no peer offered, and no home responded.
+    /// No home responded, so this node became its own.
     HomeSilent,
-    /// A client had waited at least 500 ms for a piece that a peer offered but did not deliver, and
-    /// no home responded.
+    /// The peers were much slower than the upstream, or delivered nothing.
     PeersSlow,
     /// This node has failed to reach several members in a row, so it uses only the upstream. That
     /// lasts from 10 s to 5 min, or until a member responds.

@@ -123,6 +123,7 @@ impl Downloader {
             is_upstream_preparing: self.upstream_runs.is_preparing_for_any_member(now),
             has_waiting_reader: self.has_waiting_reader(),
             is_waiting_for_home: self.link.is_waiting_for_home(),
+            needs_lease: !self.link.is_homeless(),
             is_wanted_piece_offered: &|| {
                 self.stored_pieces()
                     .missing()
@@ -133,6 +134,13 @@ impl Downloader {
         self.upstream_runs.retry_policy = policy;
         // A pull that has all pieces does not give up. It only awaits the check of the digest.
         if self.is_complete() { None } else { reason }
+    }
+
+    /// Returns whether the members have stalled the pull, neither delivering a piece nor granting a
+    /// lease. Call this after [`Self::poll_give_up`].
+    pub(crate) fn take_stall_by_members(&mut self, now: Instant) -> bool {
+        let policy = &mut self.upstream_runs.retry_policy;
+        !self.link.is_homeless() && policy.take_stall_without_failure(self.stalled.slack, now)
     }
 
     /// Whether `piece` is missing, no neighbour offers it, and the upstream keeps failing.

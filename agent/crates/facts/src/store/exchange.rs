@@ -24,8 +24,9 @@ use darter_tracker::{Digest, NodeId};
 use futures_util::future::join_all;
 use lru::LruCache;
 use tokio::sync::Notify;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, timeout};
 
+use super::busy_home::ask_home;
 use super::table::{FactTable, TEXT_BYTES_MAX, text_bytes};
 use crate::fact::{CLOCK_TOLERANCE, ClockOffset, Scope, SentFacts, Subject};
 use crate::fact::{Fact, FactPurpose, FactReply, FactRequest, Facts};
@@ -42,12 +43,6 @@ pub(super) const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How long a home has for a survey, which may have to wait for an earlier survey.
 const SURVEY_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// Up to this many members can afford a connection between every two.
-const MESH_MEMBERS_MAX: usize = 32;
-
-/// The limit on the wait for a busy home, which may be alive and yet unreachable.
-const BUSY_HOME_WAIT_MAX: Duration = Duration::from_secs(300);
 
 /// How long a survey's result is reused while the members stay the same. Reuse is safe: a fact that
 /// invalidates the result reaches the home without a survey, because it goes to all members.
@@ -175,7 +170,7 @@ impl FactExchange {
         if let Some(Some(home)) = self.homes(scope).first() {
             let local_facts = self.local_facts(scope, subjects.clone());
             let request = || self.send(*home, FactPurpose::Survey, scope, &local_facts);
-            if let Some(facts) = self.outwait_overload(*home, SURVEY_TIMEOUT, request).await {
+            if let Some(facts) = ask_home(&self.members, *home, SURVEY_TIMEOUT, request).await {
                 self.protect_from_eviction(scope, &subjects);
                 self.merge(scope, facts);
                 return;
@@ -213,44 +208,9 @@ impl FactExchange {
         let mut previous = Vec::new();
         for facts in facts.chunks(MESSAGE_FACTS_MAX) {
             let request = || self.send(member, FactPurpose::Store, scope, facts);
-            previous.extend(
-                self.outwait_overload(member, REPLY_TIMEOUT, request)
-                    .await?,
-            );
+            previous.extend(ask_home(&self.members, member, REPLY_TIMEOUT, request).await?);
         }
         Some(previous)
-    }
-
-    /// Returns the reply of `home`, or `None` if that counts as dead. In a large cluster that is
-    /// overloaded, only gossip decides that. If all nodes gave up on a busy home and asked the
-    /// members themselves, they would open a connection between every two.
-    async fn outwait_overload<F: Future<Output = Option<Facts>>>(
-        &self,
-        home: Member,
-        idle_wait: Duration,
-        request: impl Fn() -> F,
-    ) -> Option<Facts> {
-        let started_at = Instant::now();
-        let is_home_busy = || {
-            let is_member = |roster: Arc<Roster>| roster.other_members.contains_key(&home.id);
-            self.members.peer_count() > MESH_MEMBERS_MAX
-                && !self.members.load().slack.is_zero()
-                && self.members.roster().is_some_and(is_member)
-                && started_at.elapsed() < BUSY_HOME_WAIT_MAX
-        };
-        let mut reply = Box::pin(request());
-        loop {
-            match self.members.timeout_under_load(idle_wait, &mut reply).await {
-                Ok(Some(facts)) => return Some(facts),
-                _ if !is_home_busy() => return None,
-                Ok(None) => {
-                    sleep(idle_wait).await;
-                    reply = Box::pin(request());
-                }
-                // The request stays open, because its reply says whether it was the first.
-                Err(_) => {}
-            }
-        }
     }
 
     /// Handles a member's request.

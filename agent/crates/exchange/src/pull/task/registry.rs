@@ -70,6 +70,9 @@ impl PullIo {
                     UpstreamFallbackReason::HomeSilent => {
                         (FallbackReason::HomeSilent, UpstreamReason::HomeSilent)
                     }
+                    UpstreamFallbackReason::PeersSlow => {
+                        (FallbackReason::PeersSlow, UpstreamReason::PeersSlow)
+                    }
                     UpstreamFallbackReason::Isolated => {
                         (FallbackReason::Isolated, UpstreamReason::Isolated)
                     }
