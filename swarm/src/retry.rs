@@ -24,8 +24,7 @@ pub const HEADERS_DELAY_MAX: Duration = Duration::from_secs(4);
 /// afterwards.
 const HOME_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// A pull is *stalled* after this long without bytes from the upstream or a piece from a peer. It
-/// then gives up, unless it has waited only for members.
+/// A pull is *stalled* after this long without bytes from the upstream or a piece from a peer.
 pub(crate) const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The longest pause that the agent waits out on behalf of a client. If the upstream asks for a
@@ -129,10 +128,30 @@ pub(crate) struct PullState<'a> {
     pub(crate) has_waiting_reader: bool,
     /// Whether a call to a home is unanswered.
     pub(crate) is_waiting_for_home: bool,
-    /// Whether the pull needs a home's lease to fetch from the upstream.
-    pub(crate) needs_lease: bool,
+    pub(crate) dependence: Dependence,
+    /// The node's `Liveness::slack`.
+    pub(crate) slack: Duration,
     /// Returns whether a neighbour offers a piece that is wanted and missing.
     pub(crate) is_wanted_piece_offered: &'a dyn Fn() -> bool,
+}
+
+/// Whom a pull waits for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Dependence {
+    /// The pull has no home.
+    Upstream,
+    /// The home has lately said that other members are fetching the missing pieces.
+    Fetchers,
+    /// The home has named holders, or does not answer.
+    HomeAndHolders,
+}
+
+/// What a pull stops waiting for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum GiveUp {
+    OnBlob(GiveUpReason),
+    /// Only members have stalled the pull, so it fetches the rest without leases.
+    OnMembers,
 }
 
 /// The reason that a pull ends without its blob.
@@ -153,6 +172,8 @@ pub(crate) struct RetryPolicy {
     last_stored_piece_count: u32,
     /// When the pull last made progress, or had a good reason not to.
     progress_at: Instant,
+    /// When the pull last had an excuse for a stall, short of progress.
+    excused_at: Instant,
     /// Failed requests since the upstream last delivered. They lengthen the backoff.
     consecutive_failures: u32,
     /// The sum of the `ErrorClass::weight` of the failures since the last piece from the upstream
@@ -175,6 +196,7 @@ impl RetryPolicy {
             stored_piece_count_at_start: stored_piece_count,
             last_stored_piece_count: stored_piece_count,
             progress_at: now,
+            excused_at: now,
             consecutive_failures: 0,
             weighted_failures: 0,
             is_refused: false,
@@ -281,11 +303,7 @@ impl RetryPolicy {
     }
 
     /// Decides whether the pull gives up.
-    pub(crate) fn poll_give_up(
-        &mut self,
-        pull: &PullState<'_>,
-        now: Instant,
-    ) -> Option<GiveUpReason> {
+    pub(crate) fn poll_give_up(&mut self, pull: &PullState<'_>, now: Instant) -> Option<GiveUp> {
         self.update_progress(pull, now);
         let stalled_for = now.saturating_duration_since(self.progress_at);
         // The pull has gained no piece, and its clients have received nothing.
@@ -303,7 +321,7 @@ impl RetryPolicy {
             && (has_no_alternative
                 || stalled_for >= productive_time.clamp(times::TIMEOUT, STALL_TIMEOUT))
         {
-            return Some(GiveUpReason::Refused);
+            return Some(GiveUp::OnBlob(GiveUpReason::Refused));
         }
 
         let peer_may_deliver = || awaits_home || (pull.is_wanted_piece_offered)();
@@ -318,9 +336,6 @@ impl RetryPolicy {
         let is_paused_too_long = self
             .paused_since
             .is_some_and(|since| now >= since + total_pause_max);
-        let is_stalled = stalled_for >= STALL_TIMEOUT
-            && !pull.is_receiving_from_upstream
-            && (self.is_retrying() || !pull.needs_lease);
         // A client that has received nothing would have to wait for more than `PAUSE_WAITED_MAX`,
         // and can still be given the upstream's status instead. The pull then gives up even if
         // peers have delivered some pieces, because the client cannot start without the piece that
@@ -330,19 +345,35 @@ impl RetryPolicy {
             && now < self.started_at + HEADERS_DELAY_MAX
             && self.retry_at.is_some_and(|at| at > now + PAUSE_WAITED_MAX)
             && !peer_may_deliver();
-        let gives_up =
-            fails_with_little_to_lose || is_paused_too_long || is_stalled || faces_long_pause;
-        gives_up.then_some(GiveUpReason::Unavailable)
+        if fails_with_little_to_lose || is_paused_too_long || faces_long_pause {
+            return Some(GiveUp::OnBlob(GiveUpReason::Unavailable));
+        }
+        self.poll_stall(pull, now)
     }
 
-    /// Returns whether the pull has been stalled for `slack`, although the upstream has not failed
-    /// it. If so, the stall timer restarts.
-    pub(crate) fn take_stall_without_failure(&mut self, slack: Duration, now: Instant) -> bool {
-        let is_stalled = !self.is_retrying() && now >= self.progress_at + STALL_TIMEOUT + slack;
-        if is_stalled {
-            self.progress_at = now;
+    /// Decides what follows a stall. If the upstream is the cause, all members stall at once, and
+    /// must not turn to it.
+    fn poll_stall(&mut self, pull: &PullState<'_>, now: Instant) -> Option<GiveUp> {
+        // A pause that the home reports is only in `retry_at`.
+        let is_upstream_at_fault = self.weighted_failures > 0
+            || self.paused_since.is_some()
+            || self.retry_at.is_some_and(|at| now < at + times::TIMEOUT);
+        // A slow upstream may take minutes to send another member one piece.
+        if pull.dependence == Dependence::Fetchers
+            && !is_upstream_at_fault
+            && now < self.progress_at + times::LONGEST_WAIT
+        {
+            self.excused_at = now;
         }
-        is_stalled
+        let deadline = self.progress_at.max(self.excused_at) + STALL_TIMEOUT + pull.slack;
+        if now < deadline || pull.is_receiving_from_upstream {
+            return None;
+        }
+        if is_upstream_at_fault || pull.dependence != Dependence::HomeAndHolders {
+            return Some(GiveUp::OnBlob(GiveUpReason::Unavailable));
+        }
+        self.excused_at = now;
+        Some(GiveUp::OnMembers)
     }
 
     /// Restarts the stall timer if the pull has gained a piece, or has a good reason not to.
@@ -396,7 +427,8 @@ mod tests {
             is_upstream_preparing: false,
             has_waiting_reader: true,
             is_waiting_for_home: false,
-            needs_lease: true,
+            dependence: Dependence::HomeAndHolders,
+            slack: Duration::ZERO,
             is_wanted_piece_offered: &|| is_offered,
         };
         let mut now = start;
@@ -404,7 +436,7 @@ mod tests {
             if policy.may_request(now) {
                 policy.record_failure(error_class, SAME_CREDENTIALS, now);
             }
-            if let Some(give_up_reason) = policy.poll_give_up(&pull, now) {
+            if let Some(GiveUp::OnBlob(give_up_reason)) = policy.poll_give_up(&pull, now) {
                 return (now - start, give_up_reason);
             }
             now += times::PULSE;
@@ -470,7 +502,8 @@ mod tests {
                 is_upstream_preparing: false,
                 has_waiting_reader: true,
                 is_waiting_for_home,
-                needs_lease: true,
+                dependence: Dependence::HomeAndHolders,
+                slack: Duration::ZERO,
                 is_wanted_piece_offered: &|| false,
             };
             policy.poll_give_up(&pull, start + after).is_some()
@@ -505,12 +538,54 @@ mod tests {
                     is_upstream_preparing: false,
                     has_waiting_reader: true,
                     is_waiting_for_home: false,
-                    needs_lease: true,
+                    dependence: Dependence::HomeAndHolders,
+                    slack: Duration::ZERO,
                     is_wanted_piece_offered: &|| false,
                 };
                 policy.poll_give_up(&pull, now).is_some()
             };
             assert_eq!((0..600).find(gives_up), responses_break_off.then_some(60));
+        }
+    }
+
+    #[test]
+    fn a_stalled_pull_turns_to_the_upstream_only_if_members_are_the_cause() {
+        use Dependence::{Fetchers, HomeAndHolders, Upstream};
+        let ends = GiveUp::OnBlob(GiveUpReason::Unavailable);
+        // The pull's dependence changes after 100 s. The home may report a pause all the time.
+        for (before, after, is_paused, slack_s, expected) in [
+            (HomeAndHolders, Upstream, false, 0, (60, GiveUp::OnMembers)),
+            (HomeAndHolders, Upstream, false, 9, (69, GiveUp::OnMembers)),
+            (Fetchers, HomeAndHolders, false, 0, (159, GiveUp::OnMembers)),
+            (Fetchers, Fetchers, false, 0, (659, ends)),
+            (Fetchers, Fetchers, true, 0, (60, ends)),
+            (Upstream, Upstream, false, 0, (60, ends)),
+        ] {
+            let start = Instant::now();
+            let mut policy = RetryPolicy::new(1, start);
+            let decision_at = |second: u32| {
+                let now = start + SECOND * second;
+                if is_paused {
+                    policy.defer_requests_until(now + SECOND * 5);
+                }
+                let pull = PullState {
+                    conditions: ClientAndNeighbourStatus {
+                        has_client_received_bytes: true,
+                        has_neighbours_or_exporters: true,
+                    },
+                    stored_piece_count: 1,
+                    has_reason_not_to_fetch: false,
+                    is_receiving_from_upstream: false,
+                    is_upstream_preparing: false,
+                    has_waiting_reader: true,
+                    is_waiting_for_home: false,
+                    dependence: if second < 100 { before } else { after },
+                    slack: SECOND * slack_s,
+                    is_wanted_piece_offered: &|| false,
+                };
+                Some((second, policy.poll_give_up(&pull, now)?))
+            };
+            assert_eq!((0..1000).find_map(decision_at), Some(expected));
         }
     }
 

@@ -337,6 +337,7 @@ impl Downloader {
                 neighbours,
                 paused,
             } => {
+                self.link.pull_piece_calls.told_to_wait_at = Some(now);
                 self.upstream_runs.apply_pause(paused, now);
                 self.open_sessions_with(&neighbours, now);
                 // The bounds keep a faulty home from causing a busy loop or stalling the pull.

@@ -15,7 +15,7 @@ use super::unanswered_request::RequestKind;
 use super::view::NodeView;
 use crate::home::Home;
 use crate::pull::Pull;
-use crate::retry::{ClientAndNeighbourStatus, GiveUpReason};
+use crate::retry::{ClientAndNeighbourStatus, GiveUp, GiveUpReason};
 use crate::task::{Action, Downloader, UpstreamFallbackReason};
 use crate::upload::UnsharedPieces;
 use crate::wire::Call;
@@ -198,12 +198,14 @@ impl Node {
     ) -> Option<GiveUpReason> {
         let index = self.pull_index(task)?;
         let downloader = &mut self.pulls[index].pull.downloader;
-        let reason = downloader.poll_give_up(conditions, now);
-        if reason.is_none() && downloader.take_stall_by_members(now) {
-            self.count_fallback(*task, UpstreamFallbackReason::PeersSlow);
-            self.with_pull(index, now, |pull| pull.leave_homes(now));
+        match downloader.poll_give_up(conditions, now)? {
+            GiveUp::OnBlob(reason) => Some(reason),
+            GiveUp::OnMembers => {
+                self.count_fallback(*task, UpstreamFallbackReason::PeersSlow);
+                self.with_pull(index, now, |pull| pull.leave_homes(now));
+                None
+            }
         }
-        reason
     }
 
     /// Ends a pull, and informs its neighbours and its home. Peers are then served from the cache.

@@ -17,6 +17,7 @@ use darter_tracker::{
 use super::pulls::RANKINGS_MAX;
 use super::upload::{LINGERING_MAX, UNUSED_TURNS_MAX};
 use super::*;
+use crate::pull::Pull;
 use crate::retry::{ClientAndNeighbourStatus, ErrorClass, STALL_TIMEOUT};
 use crate::task::{Action, ReaderId, UpstreamFallbackReason};
 use crate::upload::TURNS_AHEAD;

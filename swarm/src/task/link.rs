@@ -29,6 +29,7 @@ use super::{Downloader, WaitingReader};
 use crate::backoff::backoff;
 use crate::concurrency::{UpstreamAdvice, UpstreamSample};
 use crate::rendezvous::HOME_CANDIDATE_COUNT;
+use crate::retry::Dependence;
 use crate::{batch, run_length, times};
 
 /// Limit on the total size of the batches that a node's runs from one upstream are reading. A
@@ -285,6 +286,17 @@ impl HomeLink {
     /// Whether there is a home, and the downloader is waiting for a home to respond.
     pub(super) fn is_waiting_for_home(&self) -> bool {
         !self.is_homeless() && (self.is_failing_over || self.pending_since().is_some())
+    }
+
+    pub(super) fn dependence(&self, now: Instant) -> Dependence {
+        let is_recent = |at: Instant| now < at + times::FORGET_AFTER;
+        if self.is_homeless() {
+            Dependence::Upstream
+        } else if self.pull_piece_calls.told_to_wait_at.is_some_and(is_recent) {
+            Dependence::Fetchers
+        } else {
+            Dependence::HomeAndHolders
+        }
     }
 
     /// Whether the home, if there is one, has had its chance to name the holders. That is so once

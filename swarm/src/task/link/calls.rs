@@ -25,6 +25,8 @@ pub(in crate::task) struct PullPieceCalls {
     sources_listed_at: BTreeMap<PieceIndex, Instant>,
     /// When the last call was sent. Before the first call, it is the start of the pull.
     pub(in crate::task) last_sent_at: Instant,
+    /// When the home last said that other members are fetching.
+    pub(in crate::task) told_to_wait_at: Option<Instant>,
     /// When the next call is due.
     pub(in crate::task) next_at: Instant,
     /// Whether the node's limit on runs kept this task from requesting a lease when a call was last
@@ -59,6 +61,7 @@ impl PullPieceCalls {
             last_urgent_piece: None,
             sources_listed_at: BTreeMap::new(),
             last_sent_at: now,
+            told_to_wait_at: None,
             next_at: now,
             is_at_run_limit: false,
             is_due_at_once: false,

@@ -5,7 +5,7 @@ use std::time::Instant;
 
 use darter_tracker::{PieceIndex, PieceRange};
 
-use crate::retry::{ClientAndNeighbourStatus, ErrorClass, GiveUpReason, PullState};
+use crate::retry::{ClientAndNeighbourStatus, ErrorClass, GiveUp, PullState};
 use crate::task::Downloader;
 use crate::task::action::RunId;
 use crate::task::trial_state::TrialState;
@@ -107,7 +107,7 @@ impl Downloader {
         &mut self,
         conditions: ClientAndNeighbourStatus,
         now: Instant,
-    ) -> Option<GiveUpReason> {
+    ) -> Option<GiveUp> {
         // The retry policy is copied, because `is_wanted_piece_offered` below borrows all of
         // `self`.
         let mut policy = self.upstream_runs.retry_policy;
@@ -123,7 +123,8 @@ impl Downloader {
             is_upstream_preparing: self.upstream_runs.is_preparing_for_any_member(now),
             has_waiting_reader: self.has_waiting_reader(),
             is_waiting_for_home: self.link.is_waiting_for_home(),
-            needs_lease: !self.link.is_homeless(),
+            dependence: self.link.dependence(now),
+            slack: self.stalled.slack,
             is_wanted_piece_offered: &|| {
                 self.stored_pieces()
                     .missing()
@@ -134,13 +135,6 @@ impl Downloader {
         self.upstream_runs.retry_policy = policy;
         // A pull that has all pieces does not give up. It only awaits the check of the digest.
         if self.is_complete() { None } else { reason }
-    }
-
-    /// Returns whether the members have stalled the pull, neither delivering a piece nor granting a
-    /// lease. Call this after [`Self::poll_give_up`].
-    pub(crate) fn take_stall_by_members(&mut self, now: Instant) -> bool {
-        let policy = &mut self.upstream_runs.retry_policy;
-        !self.link.is_homeless() && policy.take_stall_without_failure(self.stalled.slack, now)
     }
 
     /// Whether `piece` is missing, no neighbour offers it, and the upstream keeps failing.

@@ -13,6 +13,9 @@ use tokio::time::{Instant, sleep};
 /// Up to this many members can afford a connection between every two.
 const MESH_MEMBERS_MAX: usize = 32;
 
+/// A single late tick gives a node some slack too.
+const OVERLOAD_SLACK_MIN: Duration = Duration::from_secs(1);
+
 /// The limit on the wait, because a home may be alive and yet unreachable.
 const WAIT_MAX: Duration = Duration::from_secs(300);
 
@@ -26,7 +29,7 @@ pub(super) async fn ask_home<T, F: Future<Output = Option<T>>>(
     let is_member = |roster: Arc<Roster>| roster.other_members.contains_key(&home.id);
     let is_busy = || {
         members.peer_count() > MESH_MEMBERS_MAX
-            && !members.load().slack.is_zero()
+            && members.load().slack >= OVERLOAD_SLACK_MIN
             && members.roster().is_some_and(is_member)
     };
     ask_while(is_busy, members, idle_wait, request).await
