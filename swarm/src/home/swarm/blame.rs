@@ -13,7 +13,7 @@ use std::time::Instant;
 
 use darter_tracker::{ClientErrorRequest, ErrorKind, NodeId, PieceRange, TrackerError};
 
-use super::Swarm;
+use super::{MemberState, Swarm};
 use crate::home::introductions::DEGREE_MAX;
 use crate::times;
 
@@ -38,14 +38,18 @@ pub(super) struct Complaint {
     at: Instant,
     /// Whether the complaint is only about the accused member's first silence towards the
     /// complainant. On a busy host, a healthy member can be silent to several peers for a second.
-    /// So while this home still gets signs of life from the accused member, such a complaint does
-    /// not count towards a ban. It only hides that member from the complainant.
+    /// A full link drops probes too. So while this home still gets signs of life from the accused
+    /// member, such a complaint does not count.
     is_first_silence: bool,
 }
 
 impl Complaint {
     pub(super) fn is_fresh(&self, now: Instant) -> bool {
         now.saturating_duration_since(self.at) < times::FORGET_AFTER
+    }
+
+    fn counts_against(&self, accused: &MemberState, now: Instant) -> bool {
+        self.is_fresh(now) && (!self.is_first_silence || accused.is_silent)
     }
 }
 
@@ -166,18 +170,17 @@ impl Swarm {
         true
     }
 
-    /// Returns the members not to name to `requester`: itself, those about which it has a fresh
+    /// Returns the members not to name to `requester`: itself, those about which it has a valid
     /// complaint, and the banned ones. Other modules call this the *distrusted* set. To count a
     /// piece's usable holders, they subtract the distrusted holders from the piece's holder count.
     /// The set is small, so that is cheaper than scanning all members, of which there may be a
     /// thousand.
     pub(super) fn members_hidden_from(&self, requester: NodeId, now: Instant) -> BTreeSet<NodeId> {
         let failed_requester = |node: &&NodeId| {
-            let complaint = self
-                .members
-                .get(*node)
-                .and_then(|member| member.blamed_by.get(&requester));
-            complaint.is_some_and(|complaint| complaint.is_fresh(now))
+            self.members.get(*node).is_some_and(|member| {
+                let complaint = member.blamed_by.get(&requester);
+                complaint.is_some_and(|complaint| complaint.counts_against(member, now))
+            })
         };
         let accused_by_requester = self.blamed.iter().filter(failed_requester).copied();
         self.banned(now)
@@ -204,11 +207,8 @@ impl Swarm {
             let Some(member) = self.members.get(*node) else {
                 return false;
             };
-            // A first silence does not count while this home sees the member alive.
-            let counts_towards_ban = |complaint: &&Complaint| {
-                complaint.is_fresh(now) && (!complaint.is_first_silence || member.is_silent)
-            };
-            member.blamed_by.values().filter(counts_towards_ban).count() >= quorum
+            let counts = |complaint: &&Complaint| complaint.counts_against(member, now);
+            member.blamed_by.values().filter(counts).count() >= quorum
         };
         self.blamed.iter().filter(is_banned).copied().collect()
     }

@@ -88,9 +88,11 @@ fn reported_silence_counts_if_confirmed_or_repeated() {
     rig.report(1, None, 0, 256);
     let complain_both =
         |rig: &mut HomeRig| (2..=3).for_each(|byte| complain(rig, byte, 1, ErrorKind::Silent));
-    let is_named = |rig: &mut HomeRig| is_named(&rig.pull(4, None, false), 1);
+    let is_named_to = |rig: &mut HomeRig, byte| is_named(&rig.pull(byte, None, false), 1);
+    let is_named = |rig: &mut HomeRig| is_named_to(rig, 4);
     assert!(is_named(&mut rig));
     complain_both(&mut rig);
+    assert!(is_named_to(&mut rig, 2), "a full link drops probes");
     assert!(is_named(&mut rig), "something has just come from it");
     rig.now += times::SILENCE;
     rig.home
