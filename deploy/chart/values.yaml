@@ -145,23 +145,21 @@ resources:                      # also for seeds
   requests: {cpu: 100m, memory: 64Mi}
   limits: {memory: 2Gi}         # 1.2 GiB are for cache.write_buffer; a CPU limit would slow pulls down
 # The chart creates the class darter. Its pods get the next free room on a node, and evict no other
-# pod. A class that preempts, such as system-node-critical, gets an agent onto a full node at once.
-# Seeds, extractors, and pods that start beside the old one, do not take another class.
+# pod. The agents take another class, such as system-node-critical, only with maxUnavailable below.
 priorityClassName: darter
 nodeSelector: {kubernetes.io/os: linux}
 tolerations: [{operator: Exists}]
-affinity:
+affinity:                       # Fargate and virtual nodes are left out in any case
   nodeAffinity:
     requiredDuringSchedulingIgnoredDuringExecution:
       nodeSelectorTerms:        # kubectl label node NODE darter-agent=off
         - matchExpressions: [{key: darter-agent, operator: NotIn, values: ["off"]}]
-# By default, the old pod stops first, on a fifth of the nodes at a time. With models or docker, the
-# new pod starts beside the old one and takes over, on a tenth of the nodes at a time. To choose the
-# order and the pace yourself, set rollingUpdate.maxUnavailable or rollingUpdate.maxSurge. See
-# "Upgrading" in README.md.
+# The new pod starts beside the old one and takes over, on a tenth of the nodes at a time, or at the
+# pace of rollingUpdate.maxSurge. With rollingUpdate.maxUnavailable, the old pod stops first instead.
+# See "Upgrading" in README.md.
 updateStrategy: {type: RollingUpdate}
 minReadySeconds: 75             # how long a new agent must run before the rollout goes on
-takeOverSeconds: 10             # with maxSurge, the least time that the old pod stays
+takeOverSeconds: 10             # the least time that the old pod stays
 labels: {}                      # for all objects
 podLabels: {}                   # also for seeds
 serviceAccountAnnotations: {}   # for a workload identity (docs/buckets.md); also for seeds

@@ -24,7 +24,7 @@ use crate::step::{copy_folder, output, root, target};
 /// The records of the releases.
 const RECORDS: &str = "agent/tests/system/released";
 
-/// Each kustomization with the equivalent chart values, besides [`SURGE`].
+/// Each kustomization with the equivalent chart values.
 const ALIKE: [(&str, &[&str]); 5] = [
     (".", &[]),
     (
@@ -38,9 +38,6 @@ const ALIKE: [(&str, &[&str]); 5] = [
     ("overlays/seed", &["seeds=2"]),
     ("overlays/selinux", &["selinux=true"]),
 ];
-
-/// The kustomizations cannot know the agents' clients, so their new pod always starts first.
-const SURGE: &str = "updateStrategy.rollingUpdate.maxSurge=10%";
 
 /// Words of the lines that only the chart has. A kustomization's `images` does not reach into
 /// variables, and its ConfigMap gets a new name with each change. It has no claims, whose mounts
@@ -110,7 +107,7 @@ pub(crate) fn check(helm: &str, rendered: &BTreeMap<&str, String>) -> Result<Vec
         all.push((minor, text));
     }
     for (overlay, values) in ALIKE {
-        let text = render(helm, &chart, OLDEST, &[values, &[SURGE]].concat())?;
+        let text = render(helm, &chart, OLDEST, values)?;
         let kustomized = rendered
             .get(overlay)
             .with_context(|| format!("{overlay} was not rendered"))?;

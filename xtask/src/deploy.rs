@@ -1,5 +1,6 @@
 //! Validates `deploy/` with external tools. The kustomizations and the chart are rendered and
-//! checked against the schemas of three Kubernetes versions, and systemd verifies the units.
+//! checked against the schemas of three Kubernetes versions, promtool tests the alerts, and
+//! systemd verifies the units.
 //!
 //! A missing tool skips its part, or fails in CI. No cluster or running systemd is needed. A test
 //! of the agent checks that it accepts the configurations.
@@ -74,6 +75,10 @@ pub(crate) fn check() -> Result<()> {
             let manifests = manual::check(&helm, &work)?;
             validate(&work, "manual", &manifests, chart::OLDEST)?;
         }
+    }
+    if there_is("promtool", &["--version"])? {
+        let tests = root()?.join("deploy/alerts-test.yaml");
+        succeed(Command::new("promtool").args(["test", "rules"]).arg(tests))?;
     }
     units(&work)
 }

@@ -9,6 +9,14 @@ groups:
         annotations:
           summary: "The agent on {{ $labels.instance }} does not answer"
           description: "Its log says why: kubectl logs --previous, or journalctl -u darter"
+      - alert: DarterMissing
+        # Prometheus has no target for a pod that is Pending or Evicted. These series are kube-state-metrics'.
+        expr: kube_daemonset_status_desired_number_scheduled{daemonset="darter"} - kube_daemonset_status_number_ready > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "Nodes without a ready agent: {{ $value }}"
+          description: "darter status --cluster, on any other node, names them and the cause"
       - alert: DarterAlone
         expr: darter_alone == 1
         for: 10m

@@ -1,42 +1,28 @@
-{{/* How the agents' pods are replaced. "Upgrading" in README.md explains the two orders. */}}
+{{/* Where the agents' pods run, and how they are replaced. See "Upgrading" in README.md. */}}
 
-{{/* Not empty if the agent has clients that cannot fall back to their upstream. */}}
-{{- define "darter.hasClientsWithoutFallback" }}
-{{- if or .Values.models .Values.docker.ca (.Values.config.hijack).hosts .Values.config.endpoints .Values.config.rules }}true{{ end }}
+{{/* The value affinity, without the nodes that run no DaemonSet's pod. One of them would stop every
+rollout. */}}
+{{- define "darter.affinity" }}
+{{- $fargate := dict "key" "eks.amazonaws.com/compute-type" "operator" "NotIn" "values" (list "fargate") }}
+{{- $virtual := dict "key" "type" "operator" "NotIn" "values" (list "virtual-kubelet") }}
+{{- $required := "requiredDuringSchedulingIgnoredDuringExecution" }}
+{{- $affinity := deepCopy (.Values.affinity | default dict) }}
+{{- $ofNodes := $affinity.nodeAffinity | default dict }}
+{{- $terms := (get $ofNodes $required | default dict).nodeSelectorTerms | default (list dict) }}
+{{- range $terms }}
+{{- $_ := set . "matchExpressions" (concat (.matchExpressions | default list) (list $fargate $virtual)) }}
 {{- end }}
-
-{{/* The user's Services that select the agents and name a targetPort, separated by spaces. They need
-declared ports, and two pods on a node cannot declare the same ones. */}}
-{{- define "darter.services.named" }}
-{{- $labels := set (include "darter.pod.labels" . | fromYaml) "app.kubernetes.io/component" "agent" }}
-{{- $names := list }}
-{{- range $service := (lookup "v1" "Service" .Release.Namespace "").items }}
-{{- $selects := and .spec.selector (deepEqual $labels (merge dict (.spec.selector | default dict) $labels)) }}
-{{- $ours := and (eq .metadata.name "darter-models") (eq $.Release.Name (dig "annotations" "meta.helm.sh/release-name" "" .metadata)) }}
-{{- range .spec.ports }}
-{{- if and $selects (not $ours) (kindIs "string" .targetPort) }}{{ $names = append $names $service.metadata.name }}{{ end }}
-{{- end }}
-{{- end }}
-{{- $names | uniq | join " " }}
+{{- toYaml (set $affinity "nodeAffinity" (set $ofNodes $required (dict "nodeSelectorTerms" $terms))) }}
 {{- end }}
 
-{{/* Takes an updateStrategy. Not empty if its maxSurge is above zero. */}}
-{{- define "darter.hasSurge" }}
-{{- if regexMatch "[1-9]" (toString ((. | default dict).rollingUpdate).maxSurge) }}true{{ end }}
-{{- end }}
-
-{{/* Not empty if the new pod starts beside the old one. Otherwise the old pod stops first. */}}
+{{/* Not empty if the new pod starts beside the old one, as it does unless updateStrategy says otherwise. */}}
 {{- define "darter.surges" }}
 {{- $given := .Values.updateStrategy | default dict }}
-{{- if or $given.rollingUpdate (eq ($given.type | default "") "OnDelete") }}
-{{- include "darter.hasSurge" $given }}
-{{- else if include "darter.hasClientsWithoutFallback" . }}
-{{- if not (include "darter.services.named" .) }}true{{ end }}
-{{- end }}
+{{- $isChosen := or $given.rollingUpdate (eq (toString $given.type) "OnDelete") }}
+{{- if or (not $isChosen) (regexMatch "[1-9]" (toString ($given.rollingUpdate).maxSurge)) }}true{{ end }}
 {{- end }}
 
-{{/* The value updateStrategy, completed. An unreachable node counts towards maxUnavailable and not
-towards maxSurge, so the first is larger. */}}
+{{/* The value updateStrategy, completed. Kubernetes allows only one of the two paces. */}}
 {{- define "darter.strategy" }}
 {{- $given := .Values.updateStrategy | default dict }}
 {{- $pace := dict "maxSurge" 0 "maxUnavailable" "20%" }}

@@ -71,7 +71,7 @@ spec:
       nodeSelector:
         {{- toYaml .Values.nodeSelector | nindent 8 }}
       affinity:
-        {{- toYaml .Values.affinity | nindent 8 }}
+        {{- include "darter.affinity" . | nindent 8 }}
       tolerations: [{operator: Exists}]
       terminationGracePeriodSeconds: 1
       securityContext:

@@ -16,7 +16,6 @@
 {{- if and .Values.runtimeSocket (not $blobs) }}
 {{- fail "runtimeSocket needs containerd's blobs: remove runtimeBlobs: none" }}
 {{- end }}
-{{- $surges := include "darter.surges" . }}
 {{- if .Values.config.credential_provider }}
 {{- fail "config.credential_provider is for hosts: in the chart, set credentialProvider" }}
 {{- end }}
@@ -36,10 +35,6 @@ spec:
       app.kubernetes.io/component: agent
   updateStrategy:
     {{- include "darter.strategy" . | nindent 4 }}
-  {{- /* With maxSurge, this field can stall a rollout, so the startup probe waits instead. */}}
-  {{- if not $surges }}
-  minReadySeconds: {{ int .Values.minReadySeconds }}
-  {{- end }}
   template:
     metadata:
       labels:
@@ -58,7 +53,7 @@ spec:
       nodeSelector:
         {{- toYaml .Values.nodeSelector | nindent 8 }}
       affinity:
-        {{- toYaml .Values.affinity | nindent 8 }}
+        {{- include "darter.affinity" . | nindent 8 }}
       tolerations:
         {{- with .Values.startupTaint }}
         - {key: {{ . | quote }}, operator: Exists}
@@ -85,7 +80,7 @@ spec:
           env:
             - {name: CLUSTER_RESOLV_CONF, value: /etc/darter/dns/resolv.conf}
           {{- end }}
-          {{- if and $surges .Values.podMonitor }}
+          {{- if .Values.podMonitor }}
           # For PodMonitors that name this port. Prometheus sees an init container's ports, and the scheduler does not.
           ports:
             - {name: admin, protocol: TCP, containerPort: {{ $admin }}}
@@ -188,24 +183,9 @@ spec:
             {{- with .Values.env }}
             {{- toYaml . | nindent 12 }}
             {{- end }}
-          {{- if not $surges }}
-          ports:
-            {{- $peer := include "darter.port.peer" . }}
-            {{- $gossip := include "darter.port.gossip" . }}
-            - {name: peer, protocol: UDP, containerPort: {{ $peer }}, hostPort: {{ $peer }}}
-            - {name: gossip, protocol: UDP, containerPort: {{ $gossip }}, hostPort: {{ $gossip }}}
-            {{- if .Values.podMonitor }}
-            - {name: admin, protocol: TCP, containerPort: {{ $admin }}, hostPort: {{ $admin }}}
-            {{- end }}
-            {{- if .Values.models }}
-            - {name: models, protocol: TCP, containerPort: 65003, hostPort: 65003}
-            {{- end }}
-          {{- end }}
           startupProbe:
             httpGet: {host: {{ $host | quote }}, port: {{ $admin }}, path: "/livez?started"}
-            {{- if $surges }}
             initialDelaySeconds: {{ max .Values.minReadySeconds .Values.takeOverSeconds }}
-            {{- end }}
             periodSeconds: 2
             failureThreshold: 60
             terminationGracePeriodSeconds: 2

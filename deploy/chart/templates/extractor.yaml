@@ -13,7 +13,7 @@
 {{- /* On a full node, the extractor must not take the room that an old agent leaves for the new one. */}}
 {{- $agents := set (include "darter.selector" . | fromYaml) "app.kubernetes.io/component" "agent" }}
 {{- $beside := dict "topologyKey" "kubernetes.io/hostname" "labelSelector" (dict "matchLabels" $agents) }}
-{{- $affinity := deepCopy (.Values.affinity | default dict) }}
+{{- $affinity := include "darter.affinity" . | fromYaml }}
 {{- $required := "requiredDuringSchedulingIgnoredDuringExecution" }}
 {{- $ofPods := $affinity.podAffinity | default dict }}
 {{- $_ := set $affinity "podAffinity" (set $ofPods $required (append (get $ofPods $required | default list) $beside)) }}

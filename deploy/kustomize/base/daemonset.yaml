@@ -43,6 +43,9 @@ spec:
             nodeSelectorTerms:
               - matchExpressions:
                   - {key: darter-agent, operator: NotIn, values: ["off"]}
+                  # These nodes run no DaemonSet's pod, and one of them would stop every rollout.
+                  - {key: eks.amazonaws.com/compute-type, operator: NotIn, values: [fargate]}
+                  - {key: type, operator: NotIn, values: [virtual-kubelet]}
       tolerations:
         # Every node pulls images.
         - operator: Exists

@@ -6,8 +6,8 @@ use std::path::Path;
 use anyhow::{Result, ensure};
 use serde_json::{Value, json};
 
+use super::OWN;
 use super::render::{OLDEST, POLICIES_SINCE, items, objects, render};
-use super::{OWN, SURGE};
 
 const AGENTS: &str = r#"DaemonSet "darter""#;
 const SEEDS: &str = r#"StatefulSet "darter-seed""#;
@@ -29,12 +29,13 @@ pub(super) fn check(helm: &str, chart: &Path) -> Result<()> {
     let rendered = |values: &[&str]| objects(&render(helm, chart, OLDEST, values)?);
     replace_pods(rendered)?;
     evict_nothing(rendered)?;
+    skip_nodes_without_daemonsets(rendered)?;
     follow_hold(helm, chart)?;
     apply_safely(helm, chart)
 }
 
-/// Checks which values start the new pod beside the old one. Such pods reserve no port, and
-/// monitors and the models' Service reach the agent either way.
+/// Checks that the new pod starts beside the old one, unless the user says otherwise. It reserves no
+/// port, and monitors and the models' Service reach the agent all the same.
 fn replace_pods(rendered: impl Fn(&[&str]) -> Result<Value>) -> Result<()> {
     let beside = |pace| json!({"maxSurge": pace, "maxUnavailable": 0});
     let after = |pace| json!({"maxSurge": 0, "maxUnavailable": pace});
@@ -42,7 +43,7 @@ fn replace_pods(rendered: impl Fn(&[&str]) -> Result<Value>) -> Result<()> {
     let own_surge = "updateStrategy.rollingUpdate.maxSurge=5%";
     let own_pace = "updateStrategy.rollingUpdate.maxUnavailable=10%";
     for (value, pace, drain) in [
-        ("models=false,containerd=true", after("20%"), "600s"),
+        ("models=false,containerd=true", beside("10%"), "600s"),
         (docker, beside("10%"), "600s"),
         ("gracePeriodSeconds=75", beside("10%"), "60s"),
         ("updateStrategy=null", beside("10%"), "600s"),
@@ -53,34 +54,25 @@ fn replace_pods(rendered: impl Fn(&[&str]) -> Result<Value>) -> Result<()> {
         let objects = rendered(&["models=true", "podMonitor=true", value])?;
         let set = &objects[AGENTS]["spec"];
         let pod = &set["template"]["spec"];
-        let surges = pace["maxUnavailable"] == 0;
         let has_models = !value.contains("models=false");
         let ports = |kind: &str| {
             let ports = items(&pod[kind]).flat_map(|it| items(&it["ports"]));
             Vec::from_iter(ports.filter_map(|it| it["name"].as_str()))
         };
-        let are_ports_right = if surges {
-            ports("containers").is_empty() && ports("initContainers") == ["admin"]
-        } else {
-            ports("containers").len() == 3 + usize::from(has_models)
-                && ports("initContainers").is_empty()
-        };
+        let are_ports_right =
+            ports("containers").is_empty() && ports("initContainers") == ["admin"];
         ensure!(
             set["updateStrategy"]["rollingUpdate"] == pace && are_ports_right,
             "{value} gives {set}"
         );
 
-        let trial = if surges {
-            &pod["containers"][0]["startupProbe"]["initialDelaySeconds"]
-        } else {
-            &set["minReadySeconds"]
-        };
+        let trial = &pod["containers"][0]["startupProbe"]["initialDelaySeconds"];
         ensure!(
             trial.as_u64() > Some(CRASH_SECONDS_MAX),
             "with {value}, a release that crashes reaches all nodes"
         );
         ensure!(
-            !surges || set["minReadySeconds"].is_null(),
+            set["minReadySeconds"].is_null(),
             "minReadySeconds can stall a rollout with maxSurge"
         );
 
@@ -97,15 +89,14 @@ fn replace_pods(rendered: impl Fn(&[&str]) -> Result<Value>) -> Result<()> {
 /// Checks that a pod preempts only if the user has asked for it, and needs no room of its own.
 fn evict_nothing(rendered: impl Fn(&[&str]) -> Result<Value>) -> Result<()> {
     let critical = "priorityClassName=system-node-critical";
+    let stop_first = "updateStrategy.rollingUpdate.maxUnavailable=10%";
     for (values, agents_class) in [
         (&[][..], "darter"),
-        (&["models=true"], "darter"),
-        (&[critical, "models=true"], "darter"),
-        (&["priorityClassName=own", "models=true"], "darter"),
-        (&["priorityClassName=own"], "own"),
-        (&["priorityClassName=", "models=true"], "darter"),
-        (&[critical, SURGE], "darter"),
-        (&[critical], "system-node-critical"),
+        (&[critical], "darter"),
+        (&["priorityClassName="], "darter"),
+        (&["priorityClassName=own"], "darter"),
+        (&["priorityClassName=own", stop_first], "own"),
+        (&[critical, stop_first], "system-node-critical"),
     ] {
         let objects = rendered(&[values, &["seeds=1"]].concat())?;
         let class = |of: &str| &objects[of]["spec"]["template"]["spec"]["priorityClassName"];
@@ -117,6 +108,37 @@ fn evict_nothing(rendered: impl Fn(&[&str]) -> Result<Value>) -> Result<()> {
             class(AGENTS),
             class(SEEDS)
         );
+    }
+    Ok(())
+}
+
+/// Checks that no DaemonSet waits for a Fargate or virtual node, whatever the user's affinity.
+fn skip_nodes_without_daemonsets(rendered: impl Fn(&[&str]) -> Result<Value>) -> Result<()> {
+    let required = "requiredDuringSchedulingIgnoredDuringExecution";
+    let term = |index: usize| {
+        let path = format!("affinity.nodeAffinity.{required}.nodeSelectorTerms[{index}]");
+        format!("{path}.matchExpressions[0].key=pool,{path}.matchExpressions[0].operator=Exists")
+    };
+    let two_terms = [term(0), term(1)].join(",");
+    for (value, own_keys) in [
+        ("zones=true", &["darter-agent"][..]),
+        ("affinity=null", &[""]),
+        (&two_terms, &["pool", "pool"]),
+    ] {
+        let objects = rendered(&["unpack=true,containerd=true,cleanup=true", value])?;
+        for name in ["darter", "darter-extractor", "darter-cleanup"] {
+            let pod = &objects[format!("DaemonSet {name:?}")]["spec"]["template"]["spec"];
+            let terms = items(&pod["affinity"]["nodeAffinity"][required]["nodeSelectorTerms"]);
+            let terms = Vec::from_iter(terms.map(Value::to_string));
+            let is_complete = |(term, own_key): (&String, &&str)| {
+                let words = [own_key, "fargate", "virtual-kubelet"];
+                words.iter().all(|word| term.contains(word))
+            };
+            ensure!(
+                terms.len() == own_keys.len() && terms.iter().zip(own_keys).all(is_complete),
+                "with {value}, {name} selects {terms:?}"
+            );
+        }
     }
     Ok(())
 }

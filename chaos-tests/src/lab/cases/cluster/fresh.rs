@@ -30,7 +30,6 @@ pub(super) async fn play(world: &mut World, site: &mut Site) -> Result<String> {
     release.values["startupTaint"] = json!(TAINT);
     release.deploy(site, "install").await?;
     let changed = follow_instructions(world, site, &release).await?;
-    keep_named_ports(site, &release).await?;
 
     site.step("upgrade to a missing image")?;
     // The old agents serve while their successors' image cannot be pulled.
@@ -47,7 +46,6 @@ pub(super) async fn play(world: &mut World, site: &mut Site) -> Result<String> {
     // The agents consider their disks too full to cache anything.
     release.values["config"]["cache"] = json!({"min_free": "99%"});
     release.values["image"]["tag"] = json!(TAG);
-    // With containerd as the only client, each old pod stops first.
     release.unset("models");
     release.values["config"]["endpoints"] = json!({});
     release.deploy(site, "upgrade").await?;
@@ -103,29 +101,6 @@ async fn follow_instructions(world: &World, site: &mut Site, release: &Release) 
         release.rolled_out(site).await?;
     }
     Ok(changed)
-}
-
-/// Checks that an upgrade declares the agents' ports just while a user's Service names one.
-async fn keep_named_ports(site: &Site, release: &Release) -> Result<()> {
-    for target in [json!("admin"), json!(15003)] {
-        let service = json!({
-            "apiVersion": "v1",
-            "kind": "Service",
-            "metadata": {"name": "metrics", "namespace": release.namespace},
-            "spec": {
-                "selector": {"app.kubernetes.io/name": "darter"},
-                "ports": [{"port": 80, "targetPort": target}],
-            },
-        });
-        site.cluster.apply(&[service]).await?;
-        let trial = release.helm(site, "upgrade")?.arg("--dry-run=server");
-        let rendered = trial.output().await?;
-        ensure!(
-            rendered.contains("hostPort") == target.is_string(),
-            "with the targetPort {target}, the chart renders {rendered}"
-        );
-    }
-    Ok(())
 }
 
 /// Starts a pod with a new image on all nodes at once, and checks that the registry sends it once.

@@ -1,4 +1,4 @@
-//! A release for containerd alone, where the old pod stops before the new one starts.
+//! A release whose user has chosen that the old pod stops before the new one starts.
 
 use anyhow::{Result, ensure};
 use serde_json::json;
@@ -18,6 +18,7 @@ pub(super) async fn play(world: &mut World, site: &mut Site) -> Result<String> {
     release.unset("models");
     release.unset("minReadySeconds");
     release.values["config"]["endpoints"] = json!({});
+    release.values["updateStrategy"] = json!({"rollingUpdate": {"maxUnavailable": 1}});
     release.deploy(site, "install").await?;
 
     site.step("upgrade to a crashing image")?;
