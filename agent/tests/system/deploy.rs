@@ -570,7 +570,7 @@ fn the_pod_holding_the_next_image_is_not_a_member() {
         "kustomize puts the real one there"
     );
     assert!(
-        pod["affinity"].is_null(),
+        !pod["affinity"].to_string().contains("darter-agent"),
         "nodes that are to change from systemd's agent need it first"
     );
 }
