@@ -1,4 +1,4 @@
-# `cargo xtask deploy` runs this with promtool. The lab's case `broken` fires the other alerts.
+# `cargo xtask deploy` runs this with promtool.
 rule_files: [chart/monitoring/alerts.yaml]
 tests:
   - name: a node that joins raises no alert, and four that lose their agents do

@@ -390,6 +390,7 @@ fn a_peer_is_not_blamed_while_it_serves_another_pull() {
             has_neighbours_or_exporters: true,
         };
         let mut is_dropped = false;
+        let mut has_ended = false;
         for piece in (0..PIECES - 1).map(PieceIndex) {
             bench.wait(times::GONE, true);
             if is_serving {
@@ -400,10 +401,13 @@ fn a_peer_is_not_blamed_while_it_serves_another_pull() {
             }
             let waiting = &bench.node.pull_of(&task(2)).unwrap().downloader;
             is_dropped |= !waiting.is_offered(PieceIndex(0));
-            bench.node.poll_give_up(&task(2), facts, bench.now);
+            has_ended |= bench
+                .node
+                .poll_give_up(&task(2), facts, bench.now)
+                .is_some();
         }
         let has_left_homes = bench.node.pull_of(&task(2)).is_some_and(Pull::avoids_peers);
-        assert_eq!([is_dropped, has_left_homes], [!is_serving; 2]);
+        assert_eq!([is_dropped, has_left_homes, has_ended], [!is_serving; 3]);
     }
 }
 
